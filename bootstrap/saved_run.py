@@ -100,7 +100,8 @@ def continue_or_begin(
             if (manifest := _find(home, wanted, if_changed=if_changed, say=say)) is not None:
                 return manifest
             say(f"Preparing the run {wanted.name}")
-            return _begin(home, prepare(), wanted.origin)
+            with home.preparing():
+                return _begin(home, prepare(), wanted.origin)
     except OSError as error:
         raise UserError(f"cannot use {error.filename or home.root}: {error.strerror}; free some space there") from None
 
@@ -138,7 +139,7 @@ def _find(home: Home, wanted: WantedRun, *, if_changed: IfChanged, say: Callable
     if if_changed == "stop" and has_trained(home, manifest) and not is_over:
         raise UserError(
             f"{changed} since the unfinished {run} began; use {choice('resume')} to go on with the old ones, which "
-            f"`llm-node amend` can change, or {choice('new')} to train from the beginning"
+            f"`llm-node amend --run {manifest.run_id[:12]}` can change, or {choice('new')} to train from the beginning"
         )
     say(f"A new run begins at round 0, because {changed}. The earlier {run} stays in this home.")
     return None
@@ -192,7 +193,7 @@ def _amended(folder: Path, manifest: Manifest) -> str:
         "learning rate": control.rate_changes,
     }
     names = " and ".join(name for name, is_changed in changes.items() if is_changed)
-    return names and f", with the {names} that `llm-node amend` has given it"
+    return names and f", with the {names} that `llm-node amend --run {manifest.run_id[:12]}` has given it"
 
 
 def _follow_files(home: Home, manifest: Manifest, *, saved: RunOrigin, origin: RunOrigin) -> None:

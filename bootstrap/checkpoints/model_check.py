@@ -40,12 +40,12 @@ def full_model_loss(
     if manifest.kind == "custom":  # without its code, only names, shapes and finite values can be checked
         decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
         return None
-    return _mean_loss(Inference(manifest, full_model(manifest, store, parts), device), tokens)
+    return checked_loss(Inference(manifest, full_model(manifest, store, parts), device), tokens)
 
 
 def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens, device: InferenceDevice) -> float:
     """Like `full_model_loss`, before any training."""
-    return _mean_loss(Inference(manifest, mapped_initial_model(manifest, store), device), tokens)
+    return checked_loss(Inference(manifest, mapped_initial_model(manifest, store), device), tokens)
 
 
 def check_weights(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> None:
@@ -68,7 +68,8 @@ def _batches(manifest: Manifest, tokens: Tokens) -> Sequence[torch.Tensor]:
     return torch.split(torch.cat([*sequences]), max(1, CHECKED_BATCH_TOKENS // length))
 
 
-def _mean_loss(inference: Inference, tokens: Tokens) -> float:
+def checked_loss(inference: Inference, tokens: Tokens) -> float:
+    """The loss on the first MAX_TOKENS of `tokens`."""
     batches = _batches(inference.manifest, tokens)
 
     def measure(model: LanguageModel) -> float:

@@ -1,7 +1,7 @@
 """Chooses the held-out tokens of a new run: a public set for all peers, and a private one for the organiser."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
 from typing import NamedTuple
@@ -61,7 +61,8 @@ class HeldoutChooser:
         asked_tokens: `--heldout-tokens`; 0 if the size follows the data.
         run_tokens: the run's length, which may be infinite. A short run gets smaller sets.
         earlier_tokens: the size of the public set in the run that this one continues, or 0. It replaces the limit
-            that follows from `run_tokens`, because a set of another size would contain data that was trained.
+            that follows from `run_tokens`, so that the same data gives the same set.
+        untrained: `HeldoutCandidates.untrained` after the comparison with this run's ancestors; None if it has none.
         has_private: whether a private set can be stored.
     """
 
@@ -71,6 +72,7 @@ class HeldoutChooser:
     asked_tokens: int
     run_tokens: float
     earlier_tokens: int
+    untrained: Mapping[bytes, int] | None
     has_private: bool
 
     def choose(self) -> list[HeldoutPart]:
@@ -91,6 +93,11 @@ class HeldoutChooser:
             parts = list(map(self._smallest_part, self.sources))
         if any(part.public for part in parts):
             return self._pad(parts)
+        if self.untrained is not None and not all(self.untrained.values()):
+            raise UserError(
+                "the initial model was already trained on the examples that could be held out for testing; add new "
+                "examples, name others with --heldout, or measure the loss on the training data with --memorize"
+            )
         if any(source.counts.num_conversations for source in self.sources):
             raise UserError(
                 "there are too few conversations to hold one out for testing; add more conversations, or --memorize"
@@ -116,7 +123,7 @@ class HeldoutChooser:
         public = min(public, self._affordable(source, target_tokens))
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         requested = public + private * self.has_private
-        chunks = hold_out(self.file, source.number, requested, max_tokens=min(requested + total, max_tokens))
+        chunks = self._take(source, requested, max_tokens=min(requested + total, max_tokens))
         return self._split(chunks, public)
 
     def _limited_part(self, source: HeldoutSource, target_tokens: int) -> HeldoutPart:
@@ -133,8 +140,26 @@ class HeldoutChooser:
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         requested = min(public + private, max_tokens)
         max_documents = heldout_limit(counts.num_conversations) if counts.is_chat else math.inf
-        chunks = hold_out(self.file, source.number, requested, max_tokens=max_tokens, max_documents=max_documents)
-        return self._split(chunks, public)
+        # Trained documents are not replaced by others. Otherwise all examples that are new in this run could be held out.
+        chunks = hold_out(
+            self.file,
+            source.number,
+            requested,
+            max_tokens=max_tokens,
+            max_documents=max_documents,
+            among=self.untrained,
+        )
+        return self._split(self._untrained_parts(chunks), public)
+
+    def _take(self, source: HeldoutSource, num_tokens: int, *, max_tokens: int) -> list[TokenChunk]:
+        """Like `hold_out`, among the documents that no ancestor has trained."""
+        among = None if self.untrained is None else {digest for digest, size in self.untrained.items() if size}
+        return self._untrained_parts(hold_out(self.file, source.number, num_tokens, max_tokens=max_tokens, among=among))
+
+    def _untrained_parts(self, chunks: list[TokenChunk]) -> list[TokenChunk]:
+        if self.untrained is None:
+            return chunks
+        return [chunk.first(size) for chunk in chunks if (size := self.untrained[chunk.digest])]
 
     def _affordable(self, source: HeldoutSource, target_tokens: int, *, min_tokens: int = 0) -> int:
         """The most tokens that one set takes from a source which would give `target_tokens` in a long run.
@@ -151,7 +176,7 @@ class HeldoutChooser:
     def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
         """Hold out one conversation or one sequence, even if that is more than a tenth of the source."""
         needed = 1 if source.counts.is_chat else self._window_tokens
-        return self._split(hold_out(self.file, source.number, needed, max_tokens=_max_tokens(source)), needed)
+        return self._split(self._take(source, needed, max_tokens=_max_tokens(source)), needed)
 
     def _split(self, chunks: list[TokenChunk], public_tokens: int) -> HeldoutPart:
         """An empty part if no loss can be measured on the public tokens."""

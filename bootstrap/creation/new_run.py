@@ -21,6 +21,7 @@ from pydantic import ValidationError
 from torch import Tensor
 
 from bootstrap.creation.added_tokens import can_train_tokens, tokens_to_train
+from bootstrap.creation.ancestors import Ancestors
 from bootstrap.creation.base_weights import BaseWeights, quantization_fields, stored_sizes
 from bootstrap.creation.data_defaults import HELDOUT_TOKENS, LOCAL_CONTEXT_TOKENS
 from bootstrap.creation.defaults import (
@@ -39,6 +40,7 @@ from bootstrap.creation.initial_adapters import (
     on_base_of,
     store_adapters,
 )
+from bootstrap.creation.lineage import write_lineage
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
 from bootstrap.creation.run_sources import run_sources
@@ -74,6 +76,7 @@ from model.formats.peft_adapters import AdapterFolder
 from model.formats.pretrained_files import PretrainedFiles
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
+from node.runtime.home import Home
 from node.runtime.layout import base_path_file, job_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
@@ -155,6 +158,7 @@ def make_run(
     *,
     data: RunData | None = None,
     private: Path | None = None,
+    home: Home | None = None,
     check_draft: Callable[[Drafts], None] | None = None,
 ) -> Manifest:
     """Create and store the blobs of a run; returns its manifest, which is not signed yet.
@@ -162,6 +166,7 @@ def make_run(
     Args:
         data: the result of `run_data`, if the caller wants to see the progress or what was read.
         private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
+        home: has the runs that have trained the model before, if it is one of our exports.
         check_draft: can refuse the run before any weights are downloaded.
 
     Raises:
@@ -171,7 +176,6 @@ def make_run(
     request = replace(request, model=plain_name(request.model))
     if adapters := find_adapters(request.model):
         request = on_base_of(adapters, request)
-        data.earlier_heldout_tokens = adapters.heldout_tokens
     folder = None
     try:
         if request.model not in PRESETS:
@@ -220,6 +224,7 @@ def make_run(
                 draft, files=files, model=request.model, folder=weights, store=store, private=private
             )
             data.notes += check_base(adapters, draft) if adapters else []
+            data.ancestors = Ancestors.of_model(home, base=weights, adapters=adapters.path if adapters else None)
         elif draft.transformers:
             draft = _with_files(draft, [*map(store.put_chunks, random_files(draft.transformers, request.seed))], store)
         if draft.inner.lora_rank and (head := _stored_head(draft, store)) is not None:
@@ -253,6 +258,7 @@ def make_run(
         draft = fit_to_length(draft, fixed=request.overrides or {}, own_tokens=own_tokens)
         draft = with_pace(draft, fixed=request.overrides or {})
         _save_job(data, request, draft, private)
+        _save_lineage(data, draft, private)
         return draft if draft.initial_state.files else with_initial_state(draft)
     except DataError as error:
         raise _with_model_name(error, request.model, folder) from None
@@ -309,6 +315,14 @@ def _save_job(data: RunData, request: RunRequest, manifest: Manifest, private: P
         is_in_tokens = request.length.tokens or "sync.total_tokens" in (request.overrides or {})
         data.job.epochs = None if is_in_tokens else request.length.epochs or num_epochs(manifest)
         data.job.save(job_file(private, manifest))
+
+
+def _save_lineage(data: RunData, manifest: Manifest, private: Path | None) -> None:
+    if data.ancestors:
+        lineage = data.ancestors.lineage(manifest.data)
+        data.notes += filter(None, [lineage.warning])
+        if private is not None:
+            write_lineage(private, manifest, lineage)
 
 
 def _pretrained_spec(folder: Path) -> ModelSpec | TransformersSpec:

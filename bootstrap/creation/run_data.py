@@ -6,7 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import zip_longest
 from pathlib import Path
 
+from bootstrap.creation.ancestors import Ancestors
 from bootstrap.creation.data_defaults import (
+    HELDOUT_TOKENS,
     MIN_SOURCE_SAMPLE_TOKENS,
     choose_sample_tokens,
     choose_sequence_tokens,
@@ -32,6 +34,7 @@ from model.data.reading.sources import Source
 from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from model.data.tokenizer import Tokenizer
+from model.data.trained_before import HeldoutCandidates
 from node.runtime.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -80,8 +83,10 @@ class RunData:
         self.job: PartsJob | None = None
         """Set by `store` if it has prepared only a first part."""
         self._run_tokens = run_tokens or math.inf
-        self.earlier_heldout_tokens = 0
-        """See `HeldoutChooser.earlier_tokens`. Set it before `store`."""
+        self.ancestors = Ancestors()
+        """Set it before `store`."""
+        self._untrained: dict[bytes, int] | None = None
+        """See `HeldoutChooser.untrained`."""
         self.results: list[SourceResult] = []
         """One for each source. `store` fills them in."""
         for number, use in enumerate(sources, 1):
@@ -189,6 +194,7 @@ class RunData:
         width = token_dtype(draft.model.vocab_size).itemsize
         with temporary_token_file(width) as file, self._reporting_what_was_read():
             self._tokenise(encoder, file)
+            self._compare_with_ancestors(encoder, file)
             data = draft.data.model_copy(update={"memorizes": self._should_memorize()})
             draft = draft.model_copy(update={"data": data})
             held = self._hold_out(draft, file, length=length, has_private=private is not None)
@@ -350,7 +356,28 @@ class RunData:
 
     def _should_memorize(self) -> bool:
         is_small = is_too_small_to_hold_out([result.counts for result in self.results])
-        return self._is_memorizing_asked or (is_small and not self._is_heldout_asked)
+        return self._is_memorizing_asked or ((is_small or self._is_memorized_already) and not self._is_heldout_asked)
+
+    @property
+    def _is_memorized_already(self) -> bool:
+        return self._untrained is not None and not any(self._untrained.values()) and self.ancestors.have_memorized
+
+    def _compare_with_ancestors(self, encoder: Encoder, file: TokenFile) -> None:
+        """With local data, the held-out text is public text, which gives no score."""
+        if not self.ancestors.names or not self._trained or self._should_memorize():
+            return
+        candidates = HeldoutCandidates(
+            file,
+            [number for number, result in enumerate(self.results) if result.use.is_tested],
+            dtype=token_dtype(encoder.vocab_size),
+            max_tokens=2 * max(self._heldout_tokens or HELDOUT_TOKENS, int(encoder.sequence_tokens) + 1),
+        )
+        self.ancestors.compare(candidates, encoder)
+        self._untrained = candidates.untrained
+        if not candidates.are_all_untrained:
+            self.notes.append(
+                f"Earlier training: examples that were trained in {self.ancestors.names} are not held out"
+            )
 
     def _memorizing_lines(self, draft: Manifest, train_tokens: int) -> list[str]:
         if not draft.memorizes:
@@ -359,6 +386,8 @@ class RunData:
         plan = "The data is too small to hold any out, so the model will memorize it"
         if self._is_memorizing_asked:
             plan = "The model will memorize the data"
+        elif self._is_memorized_already:
+            plan = "No example is left to hold out, so the model will go on memorizing the data"
         return [f"{plan}; the loss is measured on the training set"]
 
     def _hold_out(
@@ -382,7 +411,8 @@ class RunData:
             sources=sources,
             asked_tokens=self._heldout_tokens,
             run_tokens=run_tokens,
-            earlier_tokens=self.earlier_heldout_tokens,
+            earlier_tokens=self.ancestors.heldout_tokens,
+            untrained=self._untrained,
             has_private=has_private,
         )
         parts = iter(chooser.choose())

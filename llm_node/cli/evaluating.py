@@ -74,6 +74,8 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
     for _, name, score in scored:
         if lines := score_lines(name, score):
             say(*lines)
+    if trained.lineage.warning:
+        say("", trained.lineage.warning)
     if lines := forgetting_lines(general):
         say("\n".join(["", *lines]))
 
@@ -91,7 +93,7 @@ def _measure_source(
 
 
 def compare_runs(runs: Sequence[TrainedModel], request: EvaluationRequest) -> None:
-    """Compare the models of two runs. The sample of a source is counted in characters, so it does not depend on a tokenizer."""
+    """Compare the models of several runs. The sample of a source is counted in characters, so it does not depend on a tokenizer."""
     is_shared = share_heldout_set(runs, has_other_data=bool(request.sources))
     compared = []
     for source in request.sources:
@@ -116,6 +118,9 @@ def compare_runs(runs: Sequence[TrainedModel], request: EvaluationRequest) -> No
         say_json(comparison_document(runs, compared))
     else:
         print_comparison(runs, compared)
+        for run in runs:
+            if is_shared and run.lineage.doubt:
+                say(f"warning: Held-out scores of {run.manifest.name} may be too good: {run.lineage.reason}.")
 
 
 def _print_report(source: Source, report: ReadReport) -> None:

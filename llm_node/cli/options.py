@@ -5,11 +5,11 @@ import os
 import re
 from dataclasses import replace
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 
-from llm_node.cli.pasting import pasteable, repeat_option
+from llm_node.cli.pasting import pasteable, repeat_option, repeat_run
 from node.status.page_address import PageAddress
 from protocol.errors import ProtocolError, UserError
 from protocol.helpers.install_hints import require_package
@@ -25,6 +25,9 @@ from protocol.run.control import MAX_RELAY_ADDRESSES, MAX_RELAY_CHARS
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.manifest import MAX_AWAITED_PEERS
 from protocol.run.sync_methods import OUTER_METHODS
+
+if TYPE_CHECKING:
+    from node.runtime.home import Home
 
 IS_RESTART = "LLM_NODE_IS_RESTART"
 """Set in the environment when `join --follow` starts itself again. The owner may have changed its limits since the first start."""
@@ -400,6 +403,13 @@ CompileOption = Annotated[
 RunOption = Annotated[
     str | None, typer.Option("--run", callback=_repeat_run, help="Name or id of the run [default: the run used last]")
 ]
+
+
+def chosen_run(home: Home, run: str | None) -> str:
+    """The id of the run that `--run` means. Printed commands name it from now on. Raises like `Home.find_run`."""
+    run_id = home.find_run(run).name
+    repeat_run(run_id)
+    return run_id
 
 
 def run_settings(settings: list[str] | None, *, lora: int, stages: int, min_peers: int | None = None) -> dict[str, Any]:

@@ -2,7 +2,8 @@
 
 A message names a command in backticks, as in `llm-node resume`. The code that writes it does not know how this process
 was started, and its text may also go to other peers, which must not see our paths. So the command is completed only when
-it is printed: with the path of the program if that is not on the PATH, and with the user's `--home` and `--run`.
+it is printed: with the path of the program if that is not on the PATH, and with the user's `--home`, and with the id of
+the run, because another run may be the latest one when the command is pasted.
 
 `llm-node ... --answer-column NAME` stands for the user's own command with options that name columns. The same
 works with `--lora` and `--stages`.
@@ -50,6 +51,11 @@ def repeat_option(flag: str, value: str) -> None:
     _given[flag] = value
 
 
+def repeat_run(run_id: str) -> None:
+    """Call this as soon as a command knows its run. Unlike a name, the id means the same run later."""
+    repeat_option("--run", run_id[:12])
+
+
 def has_command(text: str) -> bool:
     """Whether `text` names a command. Such a text must be printed without inserting line breaks."""
     return _COMMAND.search(text) is not None
@@ -65,6 +71,8 @@ def _with_options(arguments: str) -> str:
         return shlex.join(sys.argv[1:]) + arguments.removeprefix("...")
     words = arguments.split()
     accepted = _flags.get(" ".join(words[:2])) or _flags.get(" ".join(words[:1]), set())
+    if words[:1] == ["bootstrap"] and words[1:] and not words[1].startswith("--"):  # its manifest names the run
+        accepted = accepted - {"--run"}
     missing = [flag for flag in _given if flag in accepted and flag not in words and "--help" not in words]
     return " ".join([arguments, *(shlex.join([flag, _given[flag]]) for flag in missing)])
 

@@ -17,7 +17,9 @@ def prepare_run(
     store = BlobStore(home.prepared)
     with progress_bar() as progress:
         data = run_data(request, progress)
-        manifest = make_run(request, store, data=data, private=home.organiser_folder(), check_draft=check_draft)
+        manifest = make_run(
+            request, store, data=data, private=home.organiser_folder(), home=home, check_draft=check_draft
+        )
     report = [
         *data_lines(manifest, data.results, store),
         *data.notes,

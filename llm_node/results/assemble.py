@@ -33,7 +33,7 @@ from protocol.run.run_facts import RunFacts
 logger = logging.getLogger(__name__)
 
 WhichWeights = int | Literal["last"] | None
-"""The round of an approved checkpoint; this home's last weights, which the end of the run has replaced; or the run's model."""
+"""The round of an approved checkpoint; this home's last weights, even if others are better; or the run's model."""
 
 
 class TrainedWeights(NamedTuple):
@@ -42,6 +42,7 @@ class TrainedWeights(NamedTuple):
     weights: dict[str, Tensor]
     round: int
     has_diverged: bool
+    candidate: Candidate
     own_tokens: int = 0
     choice_notes: Sequence[str] = ()
 
@@ -49,35 +50,43 @@ class TrainedWeights(NamedTuple):
 def load_weights(manifest: Manifest, folder: Path, *, round: WhichWeights) -> TrainedWeights:
     """The approved weights of `round`. Without a round, this home's own checkpoint is taken if it wins."""
     store = blobs_of(folder)
+    facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
     if round == "last":
-        return _own_weights(manifest, store, _last_weights(manifest, folder), notes=[])
+        return own_weights(facts, store, _last_weights(facts, folder), notes=[])
     saved, notes = choose_checkpoint(manifest, folder) if round is None else (None, [])
     if saved is not None:
-        return _own_weights(manifest, store, saved, notes=notes)
+        return own_weights(facts, store, saved, notes=notes)
     weights, approved = assemble(manifest, folder, store, round=round)
-    return TrainedWeights(weights, approved.round, swarm_has_diverged(manifest, folder), choice_notes=notes)
+    has_diverged = swarm_has_diverged(manifest, folder)
+    return TrainedWeights(weights, approved.round, has_diverged, facts.candidate(*approved.parts), choice_notes=notes)
 
 
-def _peer_folders(folder: Path) -> list[Path]:
+def peer_folders(folder: Path) -> list[Path]:
     """The run's folders of the peer inside `train`, and of this home's peer."""
     return [peer_folder(folder), folder]
 
 
-def _last_weights(manifest: Manifest, folder: Path) -> LoadedCheckpoint:
-    saved = next(filter(None, (load_newest(run / RunFile.LAST_WEIGHTS) for run in _peer_folders(folder))), None)
-    if saved is None:
-        raise UserError(f"the end of run {manifest.name} has replaced no weights of this home; leave out --last")
-    return saved
+def _last_weights(facts: RunFacts, folder: Path) -> LoadedCheckpoint:
+    """The newest checkpoint of a peer that has not finished, or else the weights that the end of the run has replaced."""
+    for run in peer_folders(folder):
+        saved = None if facts.has_ended else load_newest(run / RunFile.CHECKPOINTS)
+        if saved is None or _candidate(saved, facts).is_finished:
+            saved = load_newest(run / RunFile.LAST_WEIGHTS)
+        if saved is not None:
+            return saved
+    raise UserError(f"the end of run {facts.manifest.name} has replaced no weights of this home; leave out --last")
 
 
-def _own_weights(manifest: Manifest, store: BlobStore, saved: LoadedCheckpoint, *, notes: list[str]) -> TrainedWeights:
+def own_weights(facts: RunFacts, store: BlobStore, saved: LoadedCheckpoint, *, notes: list[str]) -> TrainedWeights:
+    """The weights in a file of this home's peer."""
+    manifest = facts.manifest
     is_custom = manifest.kind == "custom"
     flat = initial_weights(manifest, store) if is_custom else FlatParameters(model_shapes(manifest, None))
     weights = weights_in_checkpoint(manifest, saved, flat)
     has_diverged = LossHistory.of_checkpoint(saved.meta).has_diverged
     earlier = end_in(saved).earlier
     round = int(saved.meta["round"]) if earlier is None else earlier.round
-    return TrainedWeights(weights, round, has_diverged, int(saved.meta["tokens"]), notes)
+    return TrainedWeights(weights, round, has_diverged, _candidate(saved, facts), int(saved.meta["tokens"]), notes)
 
 
 def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoint | None, list[str]]:
@@ -88,7 +97,7 @@ def choose_checkpoint(manifest: Manifest, folder: Path) -> tuple[LoadedCheckpoin
         UserError: there is neither, because the run has diverged.
     """
     facts = RunFacts.of_stored(manifest, ControlFile(folder, manifest).read())
-    saved = filter(None, (load_newest(run / RunFile.CHECKPOINTS) for run in _peer_folders(folder)))
+    saved = filter(None, (load_newest(run / RunFile.CHECKPOINTS) for run in peer_folders(folder)))
     own = {_candidate(checkpoint, facts): checkpoint for checkpoint in saved}
     if not own:
         if current(read_approved(folder)) is None and swarm_has_diverged(manifest, folder):

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import nn
 
+from bootstrap.creation.lineage import mark_of
 from llm_node.results.export_folder import OLLAMA_FILE, weights_fingerprint, write_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
@@ -101,10 +102,7 @@ def export_model(
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
             identified = AdapterBase(base, revision, base_digest(manifest), manifest.initial_state.stored_bits)
-            heldout = 0 if manifest.memorizes or manifest.has_local_data else manifest.data.heldout_tokens
-            export_adapters(
-                new, peft_layers(trained), base=identified, files=files, dtype=dtype, heldout_tokens=heldout
-            )
+            export_adapters(new, peft_layers(trained), base=identified, files=files, dtype=dtype)
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:
@@ -112,7 +110,7 @@ def export_model(
             export_huggingface(new, weights=weights, files=_files(trained, dtype), dtype=dtype, on_progress=on_progress)
         loading = _loading(trained, options)
         card = model_card(trained, options, base=public_base(trained, options), precision=precision, loading=loading)
-        (new / CARD_FILE).write_text(card, encoding="utf-8")
+        (new / CARD_FILE).write_text(card + _lineage_section(trained), encoding="utf-8")
 
     kind = "adapter" if options.adapter else options.format
     identity = f"{manifest.run_id} {kind} {precision}"
@@ -120,6 +118,12 @@ def export_model(
     if trained.run_folder:
         note_export(trained.run_folder, folder)
     return names
+
+
+def _lineage_section(trained: TrainedModel) -> str:
+    """The end of the model card, before its scores."""
+    doubt = "\n**Held-out scores may be too good.** The model that this run began with may have been trained on those examples.\n"
+    return f"\n{mark_of(trained.manifest, trained.lineage).comment()}\n" + doubt * bool(trained.lineage.doubt)
 
 
 def final_fingerprint(trained: TrainedModel) -> str:

@@ -1,4 +1,4 @@
-"""Compares the trained models of two runs on the same data."""
+"""Compares the trained models of several runs on the same data."""
 
 import json
 import math
@@ -32,21 +32,19 @@ class RunResult(NamedTuple):
 
 
 class PairedResults(NamedTuple):
-    """The results of both runs on the data with this name."""
+    """The results of all runs on the data with this name. The first run is tested against each of the others."""
 
     name: str
     results: Sequence[RunResult]
 
-    @property
-    def num_only_correct(self) -> tuple[int, int]:
-        """For each run, the questions that it answers correctly, and the other one wrongly."""
-        first, second = (result.score.predictions for result in self.results)
+    def num_only_correct(self, other: int) -> tuple[int, int]:
+        """For the first run and for the one with this index, the questions that only it answers correctly."""
+        first, second = (self.results[number].score.predictions for number in (0, other))
         return _num_only_correct(first, second), _num_only_correct(second, first)
 
-    @property
-    def p_value(self) -> float:
+    def p_value(self, other: int) -> float:
         """How often two equally good models would differ this much, by McNemar's exact test."""
-        counts = self.num_only_correct
+        counts = self.num_only_correct(other)
         tail = sum(math.comb(sum(counts), count) for count in range(min(counts) + 1))
         return min(2 * tail / (1 << sum(counts)), 1.0)
 
@@ -58,17 +56,21 @@ def _num_only_correct(own: Sequence[Prediction], others: Sequence[Prediction]) -
 
 
 def share_heldout_set(runs: Sequence[TrainedModel], *, has_other_data: bool) -> bool:
-    """Whether both runs have held out all of the smaller held-out set. Otherwise one may have trained on it.
+    """Whether all runs have held out all of the smallest held-out set. Otherwise one may have trained on it.
 
     Raises:
-        UserError: they are the same run, or there is no data to compare them on.
+        UserError: a run is named twice, or there is no data to compare them on.
     """
-    first, second = (run.manifest for run in runs)
-    if first.run_id == second.run_id:
+    first, *others = (run.manifest for run in runs)
+    if first.run_id in [other.run_id for other in others]:
         raise UserError(f"--compare names the run that is evaluated, {first.name}; name the other one with --run")
-    is_shared = not (first.has_local_data or second.has_local_data) and _is_subset(*_by_heldout_size(runs))
+    if len({other.run_id for other in others}) < len(others):
+        raise UserError("--compare names one run twice; name each run once")
+    smallest, *larger = _by_heldout_size(runs)
+    has_local_data = any(run.manifest.has_local_data for run in runs)
+    is_shared = not has_local_data and all(_is_subset(smallest, run) for run in larger)
     if not is_shared and not has_other_data:
-        raise UserError("the two runs do not hold out the same data; name data that neither has trained on with --data")
+        raise UserError("the runs do not hold out the same data; name data that none has trained on with --data")
     return is_shared
 
 
@@ -94,7 +96,7 @@ def _is_subset(smaller: TrainedModel, larger: TrainedModel) -> bool:
 
 
 def compare_on_heldout(runs: Sequence[TrainedModel], *, writes_all: bool) -> PairedResults:
-    """The results of two runs that `share_heldout_set`, on the smaller set. See `Scoring` for `writes_all`."""
+    """The results of runs that `share_heldout_set`, on the smallest set. See `Scoring` for `writes_all`."""
     smaller = _by_heldout_size(runs)[0]
     assert smaller.run_folder
     store = blobs_of(smaller.run_folder)
@@ -113,8 +115,8 @@ def compare_on_sample(
         report: is told what the first run cannot use.
     """
     results = []
-    for run, own_report in zip(runs, (report, ReadReport()), strict=True):
-        encoded = encode_sample(run, sample, own_report, only_answers=True)
+    for run in runs:
+        encoded = encode_sample(run, sample, report if run is runs[0] else ReadReport(), only_answers=True)
         loss = text_loss(run, {sample.name: encoded.tokens}, longest_tokens=encoded.longest_tokens)
         results.append(RunResult(loss, score_answers(run, encoded.questions, writes_all=writes_all)))
     return PairedResults(sample.name, results)

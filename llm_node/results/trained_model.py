@@ -1,19 +1,21 @@
 """Loads the trained model of a run, to continue texts with it or to export it.
 
-The model has the best weights in this home: those of its peer's newest checkpoint, or those that its bootstrap node has
-approved (assemble.py).
+The model has the best weights in this home: its peer's own, or those that its bootstrap node has approved
+(assemble.py, best_weights.py).
 """
 
 import functools
 import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass, field, replace
 from itertools import dropwhile
 from pathlib import Path
 
 from torch import Tensor
 
+from bootstrap.creation.lineage import Lineage, read_lineage
 from llm_node.results.assemble import WhichWeights, load_weights
+from llm_node.results.best_weights import best_weights
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
 from model.data.prompting import Prompter
@@ -61,6 +63,7 @@ class TrainedModel:
     known_base: str = ""
     """The absolute path or the Hub name of that model, if `init` has read it in this home."""
     run_folder: Path | None = None
+    lineage: Lineage = field(default_factory=Lineage)
     own_tokens: int = 0
     """Tokens that this peer had trained when it saved these weights."""
     choice_notes: Sequence[str] = ()
@@ -193,7 +196,7 @@ class TrainedModel:
 
 
 def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, device: str = "cpu") -> TrainedModel:
-    """The newest model of a run, or the one that `round` names.
+    """The best model of a run, or the one that `round` names.
 
     Raises:
         UserError: there is no such run, no checkpoint yet, all checkpoints are damaged, or torch cannot use the device.
@@ -202,7 +205,9 @@ def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, dev
     manifest, folder = load_run(home, run)
     store = blobs_of(folder)
     tokenizer_blob = manifest.tokenizer_blob  # first, because it raises the error for a custom model
-    loaded = load_weights(manifest, folder, round=round)
+    loaded = (
+        best_weights(manifest, folder, device=device) if round is None else load_weights(manifest, folder, round=round)
+    )
     model = mapped_model(manifest, store, loaded.weights)
     tokenizer_json = store.read(tokenizer_blob)
     tokenizer = Tokenizer.of_run(tokenizer_json, manifest.tokenizer)
@@ -218,6 +223,7 @@ def load_trained(home: Home, run: str | None, *, round: WhichWeights = None, dev
         read_other_parts=functools.partial(other_parts, manifest, store),
         known_base=_noted_base(find_private_file(home.root, base_path_file(folder, state).name)),
         run_folder=folder,
+        lineage=read_lineage(folder, manifest),
         own_tokens=loaded.own_tokens,
         choice_notes=loaded.choice_notes,
         has_diverged=loaded.has_diverged,

@@ -8,7 +8,7 @@ Otherwise a shard might contain only a few books, and a peer would learn their s
 import hashlib
 import itertools
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 
 from model.data.token_file import TokenChunk, TokenFile
 
@@ -24,7 +24,13 @@ def heldout_limit(amount: int) -> int:
 
 
 def hold_out(
-    file: TokenFile, source: int, num_tokens: int, *, max_tokens: int, max_documents: float = math.inf
+    file: TokenFile,
+    source: int,
+    num_tokens: int,
+    *,
+    max_tokens: int,
+    max_documents: float = math.inf,
+    among: Container[bytes] | None = None,
 ) -> list[TokenChunk]:
     """Choose `num_tokens` tokens of a source for testing, or fewer if it does not have that many.
 
@@ -33,6 +39,7 @@ def hold_out(
     Args:
         max_tokens: conversations are only taken whole, with all their records (turns.py). So the result may exceed
             `num_tokens`, but never this number.
+        among: the digests of the documents that may be taken; by default all.
     """
     limit = max(1, num_tokens // 4)
     held: dict[bytes, TokenChunk] = {}
@@ -42,6 +49,8 @@ def hold_out(
         for document in file.documents(source):
             if total >= num_tokens or len(held) >= max_documents:
                 return list(held.values())
+            if among is not None and document.digest not in among:
+                continue
             taken = held[document.digest].num_tokens if document.digest in held else 0
             if document.is_conversation:
                 chunks = [] if taken or document.num_tokens > max_tokens - total else file.group(document)

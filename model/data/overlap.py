@@ -22,10 +22,14 @@ PASSAGE_TOKENS = 50
 _BEGINNING_TOKENS = 32
 """A small run holds out only about this much of the beginning of a text."""
 _NGRAM_TOKENS = 16
-_TEMPLATE_COUNT = 10
+TEMPLATE_COUNT = 10
+"""What occurs this often in the training data is a template."""
 _BATCH_BYTES = 1 << 16
-_FILTER_BITS = 18
-_MULTIPLIER = 0x9E3779B97F4A7C15
+_MIN_FILTER_BITS = 18
+_FILTER_SLOTS_PER_HASH = 8
+MULTIPLIER = 0x9E3779B97F4A7C15
+
+type Hashes = npt.NDArray[np.uint64]
 
 
 @dataclass(slots=True, kw_only=True)
@@ -57,17 +61,17 @@ def find_overlap(
     texts = [
         _without_preamble(np.frombuffer(file.read(chunk), dtype), questions[chunk.digest].start) for chunk in heldout
     ]
-    counter = _NgramCounter(texts)
+    counter = HashCounter([*map(_ngram_hashes, texts)])
     documents = (file.read(chunk) for source in trained for chunk, _ in training_documents(file, source, heldout))
     for batch in _batches(documents):
-        counter.add(_ids(np.frombuffer(batch, dtype)))
+        counter.add(_ngram_hashes(without_mask(np.frombuffer(batch, dtype))))
     overlap = Overlap(num_checked=len(heldout))
     for chunk, text in zip(heldout, texts, strict=True):
         if questions[chunk.digest].digest in repeated:
             overlap.num_questions += 1
             shared: Tokens | None = text
         else:
-            shared = _shared_passage(text, counter.counts(text))
+            shared = _shared_passage(text, counter.counts(_ngram_hashes(text)))
             overlap.num_passages += shared is not None
         if overlap.example is None:
             overlap.example = shared
@@ -83,15 +87,16 @@ class HeldoutFilter:
     def __init__(self, heldout: Tokens) -> None:
         self._bytes = heldout.tobytes()
         self._samples = {sample.tobytes() for sample in between_boundaries(heldout)}
-        self._counter = _NgramCounter([heldout])
-        self._counter.add(heldout)
+        hashes = _ngram_hashes(heldout)
+        self._counter = HashCounter([hashes])
+        self._counter.add(hashes)
 
     def apply(self, document: Encoded) -> Encoded | None:
         """None for a held-out document. Of other texts, held-out passages are cut out. If nothing is, the document itself."""
         tokens = document.tokens
         if document.is_conversation:
             return None if any(sample.tobytes() in self._samples for sample in between_boundaries(tokens)) else document
-        counts = self._counter.counts_in_other(tokens)
+        counts = self._counter.counts(_ngram_hashes(tokens))
         if counts.all() and tokens.tobytes() in self._bytes:
             return None
         if not (is_known := counts == 1).any():
@@ -105,41 +110,38 @@ class HeldoutFilter:
         return document._replace(tokens=tokens[is_kept]) if is_kept.any() else None
 
 
-class _NgramCounter:
-    """Counts how often the n-grams of some texts occur in other tokens."""
+class HashCounter:
+    """Counts how often some hashes occur among others."""
 
-    def __init__(self, texts: Sequence[Tokens]) -> None:
+    def __init__(self, wanted: Sequence[Hashes]) -> None:
         # The largest value ends the list, so that every search finds a valid index.
-        self._hashes = np.unique(np.concatenate([*map(_ngram_hashes, texts), np.array([2**64 - 1], np.uint64)]))
+        self._hashes = np.unique(np.concatenate([*wanted, np.array([2**64 - 1], np.uint64)]))
         self._counts = np.zeros(len(self._hashes), np.int64)
-        self._filter = np.zeros(1 << _FILTER_BITS, bool)  # spares most n-grams the binary search
-        self._filter[self._hashes >> (64 - _FILTER_BITS)] = True
+        num_bits = max(_MIN_FILTER_BITS, (_FILTER_SLOTS_PER_HASH * len(self._hashes)).bit_length())
+        self._shift = 64 - num_bits
+        self._filter = np.zeros(1 << num_bits, bool)  # spares most hashes the binary search
+        self._filter[self._hashes >> self._shift] = True
 
-    def add(self, ids: Tokens) -> None:
-        hashes = _ngram_hashes(ids)
-        hashes = hashes[self._filter[hashes >> (64 - _FILTER_BITS)]]
+    def add(self, hashes: Hashes) -> None:
+        hashes = hashes[self._filter[hashes >> self._shift]]
         indexes = np.searchsorted(self._hashes, hashes)
         np.add.at(self._counts, indexes[self._hashes[indexes] == hashes], 1)
 
-    def counts_in_other(self, ids: Tokens) -> npt.NDArray[np.int64]:
-        """Like `counts`, for any tokens. An n-gram that the texts lack has 0."""
-        hashes = _ngram_hashes(ids)
-        found = self._filter[hashes >> (64 - _FILTER_BITS)]
+    def counts(self, hashes: Hashes) -> npt.NDArray[np.int64]:
+        """A hash that was not wanted has 0."""
+        found = self._filter[hashes >> self._shift]
         indexes = np.searchsorted(self._hashes, hashes[found])
         counts = np.zeros(len(hashes), np.int64)
         counts[found] = self._counts[indexes] * (self._hashes[indexes] == hashes[found])
         return counts
 
-    def counts(self, text: Tokens) -> npt.NDArray[np.int64]:
-        return self._counts[np.searchsorted(self._hashes, _ngram_hashes(text))]
 
-
-def _ngram_hashes(ids: Tokens) -> npt.NDArray[np.uint64]:
+def _ngram_hashes(ids: Tokens) -> Hashes:
     """A polynomial hash of the n-gram at each position. Each pass doubles n."""
-    hashes = ids.astype(np.uint64) * np.uint64(_MULTIPLIER)
+    hashes = ids.astype(np.uint64) * np.uint64(MULTIPLIER)
     width = 1
     while width < _NGRAM_TOKENS:
-        hashes = hashes[:-width] * np.uint64(pow(_MULTIPLIER, width, 2**64)) + hashes[width:]
+        hashes = hashes[:-width] * np.uint64(pow(MULTIPLIER, width, 2**64)) + hashes[width:]
         width *= 2
     return hashes
 
@@ -148,7 +150,7 @@ def _shared_passage(text: Tokens, counts: npt.NDArray[np.int64]) -> Tokens | Non
     """The first run of shared n-grams that has enough tokens besides those of templates."""
     if not counts.any():
         return None
-    is_template = np.convolve(counts >= _TEMPLATE_COUNT, np.ones(_NGRAM_TOKENS)) > 0
+    is_template = np.convolve(counts >= TEMPLATE_COUNT, np.ones(_NGRAM_TOKENS)) > 0
     for start, end in np.flatnonzero(np.diff(counts > 0, prepend=False, append=False)).reshape(-1, 2):
         own = start + np.flatnonzero(~is_template[start : end + _NGRAM_TOKENS - 1])
         if len(own) >= PASSAGE_TOKENS:
@@ -157,10 +159,10 @@ def _shared_passage(text: Tokens, counts: npt.NDArray[np.int64]) -> Tokens | Non
 
 
 def _without_preamble(tokens: Tokens, question_start: int) -> Tokens:
-    return _ids(np.concatenate([part[question_start:] for part in between_boundaries(tokens)]))
+    return without_mask(np.concatenate([part[question_start:] for part in between_boundaries(tokens)]))
 
 
-def _ids(tokens: Tokens) -> Tokens:
+def without_mask(tokens: Tokens) -> Tokens:
     """Stored tokens without their loss mask."""
     return np.where(tokens < 0, ~tokens, tokens)
 

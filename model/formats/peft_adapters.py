@@ -5,7 +5,6 @@ their run's held-out set. Adapters of other programs lack both.
 """
 
 import math
-import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +33,6 @@ _ROWS = ".token_adapter.trainable_tokens_delta"
 """In spite of its name, this tensor has the whole rows."""
 _DIGEST_KEY = "llm_node_base_digest"
 _BITS_KEY = "llm_node_base_bits"
-_HELDOUT_KEY = "llm_node_heldout_tokens"
 _MERGE = "merge them into their base with peft's merge_and_unload, and train that model"
 
 
@@ -61,14 +59,12 @@ def export_adapters(
     base: AdapterBase,
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
-    heldout_tokens: int = 0,
 ) -> None:
     """Write the adapters into an empty folder, which `peft` can load on top of the pretrained model.
 
     Args:
         layers: the modules that have a weight, by their names in that model.
         files: further files, such as those of the tokenizer.
-        heldout_tokens: the size of the run's public held-out set; 0 if it has none.
 
     Raises:
         OSError: the folder cannot be written.
@@ -91,7 +87,7 @@ def export_adapters(
         weights[_PREFIX + name + _ROWS] = rows.added_to(layers[name].get_parameter("weight")).values
         settings.setdefault("trainable_token_indices", {})[name] = rows.ids
     tensors = {key: MergedWeight(weights[key]).convert(key, dtype) for key in sorted(weights)}
-    metadata = {_DIGEST_KEY: base.digest, _BITS_KEY: str(base.bits), _HELDOUT_KEY: str(heldout_tokens)}
+    metadata = {_DIGEST_KEY: base.digest, _BITS_KEY: str(base.bits)}
     write_safetensors(folder / ADAPTER_WEIGHTS, tensors, metadata=metadata)
     for name, data in {**files, ADAPTER_SETTINGS: json_file(settings)}.items():
         (folder / name).write_bytes(data)
@@ -133,8 +129,6 @@ class AdapterFolder:
     base: AdapterBase
     settings: _AdapterSettings
     tensors: Mapping[str, Tensor]
-    heldout_tokens: int
-    """See `export_adapters`; 0 if it is unknown."""
 
     @classmethod
     def read(cls, path: Path) -> Self:
@@ -154,8 +148,7 @@ class AdapterFolder:
         base = AdapterBase(
             settings.base_model_name_or_path, settings.revision or "", metadata.get(_DIGEST_KEY, ""), bits
         )
-        heldout = metadata.get(_HELDOUT_KEY, "")
-        return cls(path, base, settings, tensors, int(heldout) if re.fullmatch("[0-9]{1,7}", heldout) else 0)
+        return cls(path, base, settings, tensors)
 
     @property
     def token_ids(self) -> set[int]:

@@ -44,7 +44,10 @@ class StoredRun:
 
     def freed_bytes(self) -> int:
         """The space that `remove` would free. Files that other runs share stay."""
-        names = _count_names([*self.folder.rglob("*"), *self._own_prepared_files()])
+        return self._bytes_freed_with(self._own_prepared_files())
+
+    def _bytes_freed_with(self, prepared: list[Path]) -> int:
+        names = _count_names([*self.folder.rglob("*"), *prepared])
         return sum(file.size_bytes for file, num_names in names.items() if num_names == file.num_links)
 
     def has_model(self) -> bool:
@@ -59,10 +62,12 @@ class StoredRun:
 
     def remove(self) -> int:
         """Delete the run, and return the freed bytes. The large folders go before the manifest, so the next call continues if
-        this one is interrupted."""
-        freed_bytes = self.freed_bytes()
-        for path in self._own_prepared_files():
-            path.unlink(missing_ok=True)
+        this one is interrupted. The folder `prepared` keeps its blobs while `init` runs, which may be reusing them."""
+        with self.home.without_preparing() as is_free:
+            prepared = self._own_prepared_files() if is_free else []
+            freed_bytes = self._bytes_freed_with(prepared)
+            for path in prepared:
+                path.unlink(missing_ok=True)
         for path in list(self.folder.iterdir()):
             if path.is_dir() and not path.is_symlink():
                 shutil.rmtree(path)
@@ -99,7 +104,12 @@ def _blobs_in(folders: Iterable[Path]) -> set[str]:
 
 
 def unpublished_bytes(home: Home) -> int:
-    """The size of what `init` has prepared for runs that were never published."""
+    """The size of what `init` has prepared for runs that were never published; 0 while it is still at work."""
+    if not home.prepared.is_dir():
+        return 0
+    with home.without_preparing() as is_free:
+        if not is_free:
+            return 0
     published = _blobs_in(home.runs())
     return sum(file.size_bytes for file in _count_names(p for p in home.prepared.rglob("*") if p.stem not in published))
 

@@ -4,9 +4,13 @@ The home is `--home`, else $LLM_NODE_HOME, else ~/.llm-node.
 """
 
 import contextlib
+import errno
+import fcntl
 import json
 import logging
 import os
+import time
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,7 +23,7 @@ from node.runtime.private_files import take_private_files
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
-from protocol.helpers.private_folders import make_private
+from protocol.helpers.private_folders import make_private, why_never_private
 from protocol.helpers.state_files import copy_of, load_state, read_state, write_state
 from protocol.identity import SIGNATURE_BYTES, RunId
 from protocol.run.invitations import Certificate
@@ -82,6 +86,21 @@ class Home:
             migrate_home(path)
         return home
 
+    @classmethod
+    def for_reading(cls, root: Path | None, *, any_format: bool = False) -> Home:
+        """Like `at`, but a home that cannot be written, such as a backup or a failing disk, is used as it is."""
+        home = cls.named(root)
+        if not os.path.isdir(home.root) or os.access(home.root, os.W_OK):
+            return cls.at(root, any_format=any_format)
+        try:
+            if problem := why_never_private(home.root):
+                raise PermissionError(errno.EPERM, problem)
+        except OSError as error:
+            raise UserError(f"cannot use {home.root} as home: {error.strerror}; {OTHER_HOME}") from None
+        if not any_format:
+            migrate_home(home.root)  # refuses a newer format
+        return home
+
     def _had_another_use(self) -> bool:
         names = {path.name for path in self.root.iterdir()}
         return bool(names) and names.isdisjoint({HomeFile.RUNS, HomeFile.IDENTITY, HomeFile.LIMITS, HomeFile.PREPARED})
@@ -140,6 +159,32 @@ class Home:
         except OSError as error:
             raise _unwritable(self.run(manifest.run_id), error) from None
 
+    @contextlib.contextmanager
+    def preparing(self) -> Iterator[None]:
+        """Hold this from a new run's first blob until a draft or a run lists them all. Others may hold it too.
+
+        Raises:
+            UserError: the lock file cannot be written.
+        """
+        with contextlib.ExitStack() as stack:
+            try:
+                fcntl.flock(stack.enter_context((self.root / HomeFile.PREPARED_LOCK).open("a+")), fcntl.LOCK_SH)
+            except OSError as error:
+                raise _unwritable(self.root, error) from None
+            yield
+
+    @contextlib.contextmanager
+    def without_preparing(self) -> Iterator[bool]:
+        """Yields False if a process is `preparing`. Otherwise none can begin until the block ends."""
+        with contextlib.ExitStack() as stack:
+            is_free = True
+            try:
+                lock = stack.enter_context((self.root / HomeFile.PREPARED_LOCK).open("a+"))
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:  # if there is no room for the file, no process holds it
+                is_free = not isinstance(error, BlockingIOError)
+            yield is_free
+
     def draft_notes(self) -> list[Path]:
         """One file for each manifest that `init` has written and that is not published yet. It lists the manifest's blobs."""
         return [*(self.root / HomeFile.ORGANISER).glob(OrganiserFile.DRAFT)]
@@ -160,7 +205,8 @@ class Home:
 
     def runs(self) -> list[Path]:
         """Folders of all runs in this home, the most recently used last. They may be damaged, or have any format."""
-        return sorted((f for f in self.root.glob(f"{HomeFile.RUNS}/*") if last_start_s(f) >= 0), key=last_start_s)
+        folders = (folder for folder in self.root.glob(f"{HomeFile.RUNS}/*") if _manifest_time_s(folder) >= 0)
+        return sorted(folders, key=lambda folder: (_recorded_start_ns(folder), _manifest_time_s(folder)))
 
     def find_run(self, query: str | None) -> Path:
         """The folder of the run that the user means: its name, the beginning of its id, or None for the latest one.
@@ -186,7 +232,29 @@ class Home:
 
 
 def last_start_s(folder: Path) -> float:
-    """The Unix time at which a node has last started the run in this folder; -1 if it has no manifest."""
+    """The Unix time at which a node has last started the run in this folder."""
+    return _recorded_start_ns(folder) / 1e9 or _manifest_time_s(folder)
+
+
+def _recorded_start_ns(folder: Path) -> int:
+    """0 if only versions without this record have started the run. Such runs are older than all others."""
+    with contextlib.suppress(OSError, ValueError):
+        return int(read_state(folder / RunFile.LAST_START))
+    return 0
+
+
+def _record_start(folder: Path) -> None:
+    """The time is later than that of all other runs, even if the clock has been set back."""
+    latest_ns = max(map(_recorded_start_ns, folder.parent.glob("*")))
+    try:
+        write_state(folder / RunFile.LAST_START, b"%d\n" % max(time.time_ns(), latest_ns + 1))
+    except OSError as error:
+        if not latest_ns or _recorded_start_ns(folder) < latest_ns:
+            logger.warning("could not mark this run as the latest one: %s; name it with --run", error.strerror)
+
+
+def _manifest_time_s(folder: Path) -> float:
+    """-1 if the folder has no manifest."""
     for path in (folder / RunFile.MANIFEST, copy_of(folder / RunFile.MANIFEST)):
         with contextlib.suppress(OSError):
             return path.stat().st_mtime
@@ -217,7 +285,7 @@ def peer_home(folder: Path) -> Home:
 def keep_manifest(folder: Path, signed: SignedManifest) -> None:
     """Write the manifest into the folder of its run, and mark this run as the latest one of the home.
 
-    If the file already holds this manifest, only its time is updated, so that a full disk cannot destroy it.
+    If the file already holds this manifest, it is not written again, so that a full disk cannot destroy it.
 
     Raises:
         UserError: the file cannot be written.
@@ -225,10 +293,10 @@ def keep_manifest(folder: Path, signed: SignedManifest) -> None:
     path = folder / RunFile.MANIFEST
     try:
         write_state(path, signed.pack())
-        os.utime(path)
         migrate_files(folder)
     except OSError as error:
         raise _unwritable(folder, error) from None
+    _record_start(folder)
 
 
 def kept_manifest(folder: Path) -> SignedManifest:

@@ -31,6 +31,7 @@ class HomeFile:
     RUNS = "runs"  # a folder for each run
     ORGANISER = "organiser"  # the organiser's invitations and drafts
     PREPARED = "prepared"  # the blobs of drafts, and second names for those of runs, so that a base is converted once
+    PREPARED_LOCK = "prepared.lock"  # held while a run is being prepared
     RELAY = "relay"  # the home of `llm-node relay`
     RELAY_REVOCATIONS = "revocations.json"  # the keys that a relay server refuses
 
@@ -43,12 +44,14 @@ class OrganiserFile:
     PRIVATE_TEXT = "*.tokens"  # the private held-out set
     PARTS_JOB = "*.parts.json"  # how to prepare the rest of a large dataset
     BASE_PATH = "*.path"  # where the base model came from
+    LINEAGE = "*.lineage.json"  # the runs that a run continues, and whether they may have trained its held-out set
 
 
 class RunFile:
     """The files and folders of a run. The folder of a stage has some of them too."""
 
-    MANIFEST = "manifest.bin"  # the signed manifest; its time says when the run was last started
+    MANIFEST = "manifest.bin"  # the signed manifest
+    LAST_START = "last-start"  # when a node has last started the run; commands take the latest run by default
     FORMAT = "format"  # the stored format after a migration; without this file, the manifest's format holds
     ORIGIN = "origin.json"  # the options with which `train` or `Host` has made the run
     EXPORTS = "exports.json"  # where the model was exported
@@ -131,6 +134,12 @@ def base_path_file(folder: Path, state: InitialStateSpec) -> Path:
     )
 
 
+def lineage_file(folder: Path, manifest: Manifest) -> Path:
+    """The file that names the parents of the run with these initial weights and this data."""
+    key = " ".join([*manifest.blobs, str(manifest.data.index), manifest.data.heldout])
+    return folder / OrganiserFile.LINEAGE.replace("*", hashlib.sha256(key.encode()).hexdigest())
+
+
 def private_files(folder: Path, manifest: Manifest) -> list[Path]:
     """The files that `init` may write into `folder` for a run, and that no other node gets.
 
@@ -142,4 +151,5 @@ def private_files(folder: Path, manifest: Manifest) -> list[Path]:
         private_text_file(folder, manifest.data.heldout),
         job_file(folder, manifest),
         base_path_file(folder, manifest.initial_state),
+        lineage_file(folder, manifest),
     ]

@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import hashlib
 import json
+import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Mapping
@@ -112,7 +113,8 @@ def migrate_run(folder: Path) -> None:
             migrate_files(folder)
     except (OSError, sqlite3.Error) as error:
         reason = getattr(error, "strerror", None) or one_line(error)
-        raise UserError(f"{run}, and cannot be upgraded: {reason}; nothing is lost, so free some space") from None
+        remedy = "free some space" if os.access(root, os.W_OK) else "use a writable copy of this home"
+        raise UserError(f"{run}, and cannot be upgraded: {reason}; nothing is lost, so {remedy}") from None
 
 
 def migrate_files(folder: Path) -> None:

@@ -116,7 +116,7 @@ def restore_from_copy(path: Path, content: bytes, *, advice: str = "") -> None:
     if before is None:
         logger.error("%s was missing; it was restored from its copy", path)
         return
-    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))  # the time of a manifest says which run is the latest
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))  # older homes order their runs by the manifests' times
     report_damage(path, f"it was restored from its copy{advice}")
 
 

@@ -106,7 +106,8 @@ def test_an_earlier_command_continues_its_own_run_and_names_the_amendments(user:
     assert user.start(replace(asked, memorize=True)).run_id != first.run_id, "no training would be lost"
     assert user.start(asked) == first
     assert user.said == [
-        f"Continuing the run {first.name} ({first.run_id[:12]}), with the learning rate that `llm-node amend` has given it"
+        f"Continuing the run {first.name} ({first.run_id[:12]}), with the learning rate that "
+        f"`llm-node amend --run {first.run_id[:12]}` has given it"
     ]
 
 

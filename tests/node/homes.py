@@ -1,8 +1,6 @@
 """Home folders with the files of an earlier session."""
 
-import itertools
 import json
-import os
 import shutil
 from pathlib import Path
 
@@ -56,14 +54,12 @@ class History:
     def __init__(self, root: Path) -> None:
         self.home = Home.at(root)
         self.folders: dict[str, Path] = {}
-        self._times_s = itertools.count(1)
 
     def add(self, *names: str, organiser: Identity = STRANGER, has_snapshot: bool = False) -> None:
         for name in names:
             made = manifest(organiser, name=name)
             folder = self.folders[name] = self.home.run(made.run_id)
             keep_manifest(folder, SignedManifest.sign(made, organiser))
-            os.utime(folder / "manifest.bin", (0, next(self._times_s)))
             blob = blobs_of(folder).put(bytes(50_000))
             if has_snapshot:
                 (folder / "pins.json").write_text(json.dumps({"deletable": [blob]}))

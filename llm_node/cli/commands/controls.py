@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.console import Console
 
-from llm_node.cli.options import HomeOption, RunOption, link_and_addresses, seconds_in
+from llm_node.cli.options import HomeOption, RunOption, chosen_run, link_and_addresses, seconds_in
 from llm_node.cli.output import say
 from llm_node.cli.reports.audit_limits import audit_limit_lines
 from node.units import duration
@@ -255,7 +255,7 @@ def controls_of(home: Path | None, run: str | None) -> Controls:
         raise UserError(
             f"no run is published in {place.root}; start `llm-node bootstrap MANIFEST` first, or name its --home"
         )
-    return Controls(place, load_run(place, run)[0], Identity.load(place.identity))
+    return Controls(place, load_run(place, chosen_run(place, run))[0], Identity.load(place.identity))
 
 
 def is_node_running(home: Path | None) -> bool:
@@ -273,4 +273,4 @@ def is_node_running(home: Path | None) -> bool:
 def propagation_note(home: Path | None) -> str:
     if is_node_running(home):
         return "The peers learn this within seconds."
-    return "The peers learn this when you start `llm-node bootstrap MANIFEST` again."
+    return "The peers learn this when you start `llm-node bootstrap` again."

@@ -13,6 +13,7 @@ from llm_node.cli.options import (
     PromptColumnOption,
     RunOption,
     WhereOption,
+    chosen_run,
     folder_option,
 )
 from model.data.reading.options import ReadOptions
@@ -37,11 +38,11 @@ def evaluate(
         int, typer.Option("--max-tokens", min=16, help="Use a random sample of this many tokens of each --data.")
     ] = 1 << 15,
     compare: Annotated[
-        str | None,
+        list[str] | None,
         typer.Option(
             "--compare",
             metavar="RUN",
-            help="Compare with the trained model of the run with this name or id, instead of the initial model.",
+            help="Compare with the trained model of the run with this name or id, instead of the initial model; may be repeated.",
         ),
     ] = None,
     predictions: Annotated[
@@ -54,13 +55,14 @@ def evaluate(
         ),
     ] = None,
     tasks: Annotated[
-        str,
+        list[str] | None,
         typer.Option(
             "--tasks",
             metavar="NAME,NAME",
-            help="Also run these tasks of lm-evaluation-harness, such as hellaswag,arc_easy, or YAML files that define tasks.",
+            help="Also run these tasks of lm-evaluation-harness, such as hellaswag,arc_easy, or YAML files that define tasks; "
+            "may be repeated.",
         ),
-    ] = "",
+    ] = None,
     limit: Annotated[
         int | None, typer.Option("--limit", min=1, help="Use only this many examples of each task [default: all]")
     ] = None,
@@ -80,7 +82,7 @@ def evaluate(
         raise UserError(
             "--prompt-column, --answer-column, --where and --keep-secrets apply only to --data; add it, or leave them out"
         )
-    names = [name.strip() for name in tasks.split(",") if name.strip()]
+    names = [name.strip() for name in ",".join(tasks or []).split(",") if name.strip()]
     if compare and names:
         raise UserError("--compare does not run --tasks; run them for each run with --run")
     from llm_node.cli.evaluating import EvaluationRequest, compare_runs, evaluate_run
@@ -102,8 +104,9 @@ def evaluate(
         as_json=as_json,
     )
     harness = HarnessTasks(names, limit=limit) if names else None
-    trained = load_trained(Home.at(home), run, device=device)
+    place = Home.for_reading(home)
+    trained = load_trained(place, chosen_run(place, run), device=device)
     if compare:
-        compare_runs([trained, load_trained(Home.at(home), compare, device=device)], request)
+        compare_runs([trained, *(load_trained(place, other, device=device) for other in compare)], request)
     else:
         evaluate_run(trained, request, harness=harness)

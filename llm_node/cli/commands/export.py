@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 import typer
 
 from llm_node.cli.commands.trained_model import DeviceOption
-from llm_node.cli.options import HomeOption, RunOption, folder_option
+from llm_node.cli.options import HomeOption, RunOption, chosen_run, folder_option
 from llm_node.cli.output import say
 from protocol.errors import UserError
 from protocol.run.loss_scale import divergence_remedy
@@ -48,11 +48,13 @@ def export(
     round: Annotated[
         int | None,
         typer.Option(
-            "--round", min=0, help="Write this one of the organiser's `llm-node checkpoints` [default: the newest]"
+            "--round",
+            min=0,
+            help="Write this one of the organiser's `llm-node checkpoints` [default: the best weights]",
         ),
     ] = None,
     last: Annotated[
-        bool, typer.Option("--last", help="Write this machine's last weights, if the run has ended with other ones.")
+        bool, typer.Option("--last", help="Write this machine's last weights, even if earlier ones are better.")
     ] = False,
     device: DeviceOption = "auto",
     run: RunOption = None,
@@ -93,7 +95,8 @@ def export(
         revision=revision,
         force=force,
     )
-    place = Home.at(home)
+    place = Home.for_reading(home)
+    run = chosen_run(place, run)
     manifest, run_folder = load_run(place, run)
     if manifest.kind == "custom":
         if push_to_hub is not None:
@@ -128,6 +131,8 @@ def export(
                 say(line)
         except MEASURING_ERRORS as error:
             say(f"warning: The export is complete, but its answers were not counted: {failure_reason(error)}.")
+        if trained.lineage.warning:
+            say(trained.lineage.warning)
     if trained.has_diverged:
         _warn_of_divergence(divergence_remedy(manifest))
     if push_to_hub is not None:

@@ -14,7 +14,7 @@ def identity_show(home: HomeOption = None) -> None:
     from node.runtime.home import Home
     from protocol.identity import Identity
 
-    say(Identity.load_or_create(Home.at(home, any_format=True).identity).peer_id)
+    say(Identity.load_or_create(Home.for_reading(home, any_format=True).identity).peer_id)
 
 
 def identity_backup(
@@ -24,7 +24,7 @@ def identity_backup(
     from node.runtime.home import Home
     from protocol.identity import backup
 
-    backup(Home.at(home, any_format=True).identity, target)
+    backup(Home.for_reading(home, any_format=True).identity, target)
     say(f"Wrote {target}. Keep this file secret: anyone who has it can act as this peer.")
 
 

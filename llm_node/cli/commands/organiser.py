@@ -224,10 +224,12 @@ def init(
         if host:
             _prepare_host(place, name, json.loads(host), weights=weights, make=make)
         else:
-            _write_manifest(place, manifest, made := make(), run_lines(made))
+            with place.preparing():
+                _write_manifest(place, manifest, made := make(), run_lines(made))
         return
-    made, report, warnings = prepare_run(request, place)
-    _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made), *warnings])
+    with place.preparing():
+        made, report, warnings = prepare_run(request, place)
+        _write_manifest(place, manifest, made, [*run_lines(made), "", *report, *short_estimate_lines(made), *warnings])
 
 
 def _prepare_host(

@@ -29,7 +29,7 @@ def runs(
     from node.runtime.home import Home
     from node.runtime.migrations import left_by_scripts
 
-    place = Home.at(home)
+    place = Home.for_reading(home) if remove is None else Home.at(home)
     try:
         if remove is None:
             _list_runs(place)

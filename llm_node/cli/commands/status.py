@@ -11,6 +11,7 @@ from rich.console import Console
 
 from llm_node.cli.options import CallsPublicRelaysOption, HomeOption, RunOption, link_and_addresses
 from llm_node.cli.output import say, say_json
+from llm_node.cli.pasting import repeat_run
 
 
 def status(
@@ -55,4 +56,6 @@ def status(
         member = inquiry.member.peer_id
         is_volunteer = inquiry.certificate is not None and inquiry.ticket is None
         viewer: Viewer = "organiser" if member == document.run.organiser else "volunteer" if is_volunteer else "visitor"
+        if viewer != "visitor":
+            repeat_run(document.run.id)
         say("", next_step(document, viewer, peer=member).text)

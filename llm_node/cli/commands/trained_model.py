@@ -8,7 +8,7 @@ from unicodedata import category
 
 import typer
 
-from llm_node.cli.options import HomeOption, RunOption
+from llm_node.cli.options import HomeOption, RunOption, chosen_run
 from llm_node.cli.output import say
 from protocol.errors import UserError
 
@@ -69,7 +69,8 @@ def generate(
     from node.runtime.home import Home
 
     skipped = stage_numbers(skip_stages)
-    trained = load_trained(Home.at(home), run, device=device)
+    place = Home.for_reading(home)
+    trained = load_trained(place, chosen_run(place, run), device=device)
     trained.omit_stages(skipped)
     prompt = _valid(prompt)
     sys.stdout.write(prompt)
@@ -110,7 +111,8 @@ def chat(
     from llm_node.results.trained_model import Sampling, load_trained
     from node.runtime.home import Home
 
-    trained = load_trained(Home.at(home), run, device=device)
+    place = Home.for_reading(home)
+    trained = load_trained(place, chosen_run(place, run), device=device)
     sampling = Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
     with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
         if message or not sys.stdin.isatty():

@@ -17,7 +17,10 @@ _SIGNIFICANCE = 0.05
 
 
 def comparison_document(runs: Sequence[TrainedModel], compared: Sequence[PairedResults]) -> dict[str, Any]:
-    """What `--json` prints. Each list of two has the order of `runs`."""
+    """What `--json` prints. `results` have the order of `runs`.
+
+    `against` tests the first run against each of the others. `only_right` and `p_value` repeat its first entry.
+    """
     return {
         "runs": [
             {
@@ -25,6 +28,7 @@ def comparison_document(runs: Sequence[TrainedModel], compared: Sequence[PairedR
                 "id": run.manifest.run_id,
                 "round": run.round,
                 "settings": _settings(run),
+                "heldout_may_be_trained": bool(run.lineage.doubt),
             }
             for run in runs
         ],
@@ -40,37 +44,42 @@ def comparison_document(runs: Sequence[TrainedModel], compared: Sequence[PairedR
                     }
                     for loss, score in pair.results
                 ],
-                "only_right": pair.num_only_correct,
-                "p_value": pair.p_value,
+                **_test_entry(pair, 1),
+                "against": [_test_entry(pair, other) for other in range(1, len(runs))],
             }
             for pair in compared
         ],
     }
 
 
+def _test_entry(pair: PairedResults, other: int) -> dict[str, Any]:
+    return {"only_right": pair.num_only_correct(other), "p_value": pair.p_value(other)}
+
+
 def print_comparison(runs: Sequence[TrainedModel], compared: Sequence[PairedResults]) -> None:
     """Print the settings that differ, and a table for each data."""
     console = Console(markup=False, highlight=False, emoji=False)
     names = [f"{run.manifest.name} {run.manifest.run_id[:8]}" for run in runs]
-    first, second = map(_settings, runs)
+    settings = [*map(_settings, runs)]
     table = plain_table("settings that differ", *names)
-    for name in first:
-        if first[name] != second[name]:
-            table.add_row(name, first[name], second[name])
-    console.print(table if table.row_count else "The two runs have the same main settings.")
+    for name in settings[0]:
+        if len({*(values := [own[name] for own in settings])}) > 1:
+            table.add_row(name, *values)
+    console.print(table if table.row_count else "The runs have the same main settings.")
     for pair in compared:
         table = plain_table(escaped(pair.name), *names)
         table.add_row("loss", *(f"{loss.total.mean:.3f}" for loss, _ in pair.results))
         table.add_row("bits/byte", *(f"{loss.bits_per_byte:.3f}" for loss, _ in pair.results))
         rows = [_score_rows(score) for _, score in pair.results]
-        for name in rows[0] | rows[1]:
+        for name in dict.fromkeys(name for row in rows for name in row):
             table.add_row(escaped(name, 50), *(proportion_text(row.get(name, Proportion(0, 0))) for row in rows))
         console.print("", table, sep="\n")
         for name, (_, score) in zip(names, pair.results, strict=True):
             for note in skipped_notes(score):
                 console.print(f"Not scored ({name}): {note}.")
-        if all(rows):
-            console.print(_verdict(pair, names))
+        for other in range(1, len(runs)):
+            if rows[0] and rows[other]:
+                console.print(_verdict(pair, other, names=[names[0], names[other]]))
     if any(len({loss.total.num_tokens for loss, _ in pair.results}) > 1 for pair in compared):
         console.print(
             "The runs split the text into different tokens, so compare their bits per byte, and not their losses."
@@ -89,9 +98,10 @@ def _score_rows(score: AnswerScore) -> dict[str, Proportion]:
     return rows | {f"  recall of {name}": label.recall for name, label in score.classes.items()}
 
 
-def _verdict(pair: PairedResults, names: Sequence[str]) -> str:
-    first, second = pair.num_only_correct
+def _verdict(pair: PairedResults, other: int, *, names: Sequence[str]) -> str:
+    first, second = pair.num_only_correct(other)
+    p_value = pair.p_value(other)
     counts = f"Answers that only one run gets right: {first:,} for {names[0]}, and {second:,} for {names[1]}."
-    if pair.p_value >= _SIGNIFICANCE:
-        return f"{counts} This may be chance (p = {pair.p_value:.2f})."
-    return f"{counts} So {names[second > first]} is more accurate (p = {pair.p_value:.1g})."
+    if p_value >= _SIGNIFICANCE:
+        return f"{counts} This may be chance (p = {p_value:.2f})."
+    return f"{counts} So {names[second > first]} is more accurate (p = {p_value:.1g})."

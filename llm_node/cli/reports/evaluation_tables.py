@@ -46,7 +46,8 @@ def evaluation_document(
     return {
         "run": trained.manifest.name,
         "round": trained.round,
-        "heldout": _entry(heldout) | {"sources": [_entry(source) for source in sources]},
+        "heldout": _entry(heldout)
+        | {"sources": [_entry(source) for source in sources], "may_be_trained": bool(trained.lineage.doubt)},
         "data": [_entry(other) for other in others],
         "tasks": tasks,
         "general_questions": general and _general_entry(general),

@@ -38,7 +38,8 @@ def stored_run_lines(run: StoredRun, *, own: PeerId | None) -> list[str]:
 
 def _details(run: StoredRun) -> list[str]:
     if is_other_format(run.folder):
-        return [f"It has format {run_format(run.folder)}, and cannot be opened; `llm-node export FOLDER` says why"]
+        command = f"`llm-node export FOLDER --run {run.folder.name[:12]}`"
+        return [f"It has format {run_format(run.folder)}, and cannot be opened; {command} says why"]
     try:
         manifest = kept_manifest(run.folder).manifest
         control = ControlFile(run.folder, manifest).read()

@@ -29,7 +29,7 @@ from bootstrap.controls import Controls
 from bootstrap.restarting.run_opening import ManifestSource
 from bootstrap.serve import ServeOptions, serve_run
 from llm_node.cli.options import IS_RESTART
-from llm_node.cli.pasting import has_command, pasteable
+from llm_node.cli.pasting import has_command, pasteable, repeat_run
 from llm_node.cli.printing import RoundFilter, print_for_script, print_json, print_message
 from llm_node.cli.reports.descriptions import (
     host_lines,
@@ -74,7 +74,12 @@ def run_bootstrap(
         with contextlib.suppress(asyncio.CancelledError), contextlib.nullcontext() if as_json or script else view:
             await serve_run(home, source, config, options, events=events)
 
+    def name_run(event: NodeEvent) -> None:
+        if event.name == "serving":
+            repeat_run(event.fields["run"])
+
     with _event_log() as events:
+        events.listen(name_run)
         if script:
             end_with_script(script)
             events.listen(partial(print_for_host, console, home, config.listen))
@@ -127,6 +132,7 @@ def run_peer(
         async with contextlib.AsyncExitStack() as stack:
 
             async def on_start(peer: Participant) -> None:
+                repeat_run(peer.manifest.run_id)
                 _on_signals(lambda: _leave(peer, this, events), hurry=lambda: _skip_hand_over(peer, events))
                 if view is not None:
                     _describe_run(console, peer, options, monitor=monitor, events=events)
@@ -261,7 +267,7 @@ class BootstrapView:
                 self._say(f"Run {run['name']} ({run['run'][:12]}) is published. Trusted volunteers join it with:")
                 self._say(f"  {run['join_template'].format(link=run['link'])}")
                 if run["is_open"]:
-                    self._say("Anyone can join with fewer rights, and watch with `llm-node status --peer ADDRESS`, at:")
+                    self._say("Anyone can join with fewer rights, and watch with llm-node status --peer ADDRESS, at:")
                 else:
                     advice = " `llm-node invite --public` makes one that you can post." if run["allows_public"] else ""
                     self._say(f"Keep this invitation link private.{advice}")

@@ -29,7 +29,7 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
         needs_start = trained.manifest.is_fine_tuning or before is None
         start = starting_model(trained, blobs_of(folder)) if needs_start else trained
     except UserError as error:
-        yield check.loss_line
+        yield from filter(None, [check.loss_line, trained.lineage.warning])
         yield f"warning: The models were not compared: {error}. Then run `llm-node evaluate`."
         return
     before = mean_loss(start, check.batches) if before is None else before
@@ -40,6 +40,7 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
     for example in answers.examples:
         yield from example_lines(example)
     yield from score_lines(evaluation_set(trained), answers.score, is_brief=True)
+    yield from filter(None, [trained.lineage.warning])
     if general := forgetting_lines(answers.general):
         yield from ("", *general)
 

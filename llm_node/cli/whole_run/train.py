@@ -21,7 +21,7 @@ from rich.console import Console
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import Drafts, RunRequest
 from bootstrap.saved_run import IfChanged, continue_or_begin, has_ended, has_trained, wanted_by_train
-from llm_node.cli.pasting import pasteable
+from llm_node.cli.pasting import pasteable, repeat_run
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
 from llm_node.cli.reports.data_report import export_bar
@@ -126,6 +126,7 @@ class LocalRun:
             say=self.say,
         )
         self._folder = home.run(self.manifest.run_id)
+        repeat_run(self.manifest.run_id)
 
     def _prepare(self, request: RunRequest) -> Manifest:
         manifest, report, warnings = prepare_run(request, self._home, self._on_drafts)
@@ -323,7 +324,7 @@ def run_training(
 
 def _stop_line(home: Home, manifest: Manifest) -> str:
     if has_trained(home, manifest) or ControlFile(home.run(manifest.run_id), manifest).read().approved:
-        return "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the last saved model."
+        return "Stopped. The same command continues the run, and `llm-node export FOLDER` writes the best saved model."
     return "Stopped. No training is saved, so the same command starts the run from the beginning."
 
 

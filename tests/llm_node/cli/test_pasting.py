@@ -18,9 +18,11 @@ from llm_node.cli.pasting import pasteable
 from llm_node.cli.printing import print_message
 from node.events import NodeEvent
 from protocol.errors import DataError
+from protocol.identity import Identity
 from tests import ROOT
 from tests.llm_node.cli.runner import done, invoke
 from tests.model.data.reading.files import read, turns, written
+from tests.node.homes import History
 
 
 def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:
@@ -32,12 +34,25 @@ def test_a_printed_command_acts_on_the_same_home(tmp_path: Path) -> None:
     assert not (home / "pause").exists()
 
 
+@pytest.mark.parametrize("given", [[], ["--run=first"]])
+def test_a_printed_command_acts_on_the_same_run_after_a_later_one(tmp_path: Path, given: list[str]) -> None:
+    history = History(tmp_path)
+    history.add("first", organiser=Identity.load_or_create(history.home.identity))
+    done("amend", "--home", tmp_path, *given)
+    _, _, *options = shlex.split(pasteable("`llm-node export`").strip("`"))
+    history.add("second")
+    assert options == ["--home", str(tmp_path), "--run", history.folders["first"].name[:12]]
+    assert done("amend", *options).startswith("first ")
+
+
 @pytest.mark.parametrize(
     ("text", "added"),
     [
         ("`llm-node revoke KEY`", "--home /h --run mine"),
         ("`llm-node identity backup FILE`", "--home /h"),
         ("`llm-node export FOLDER --run other`", "--home /h"),
+        ("`llm-node bootstrap`", "--home /h --run mine"),
+        ("`llm-node bootstrap MANIFEST`", "--home /h"),
         ("`llm-node demo --seed 2`", ""),
         ("`llm-node limits --help`", ""),
         ("for volunteers: llm-node join --peer LINK", ""),

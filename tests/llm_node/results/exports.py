@@ -33,7 +33,7 @@ def started(folder: Path, *, model: str, rank: int | None = 0, noise: float = 0.
         | changes.pop("settings", {})
     )
     run_request = request(write_corpus(folder / "corpus"), model=model, overrides=overrides, **changes)
-    manifest = make_run(run_request, store, private=home.organiser_folder())
+    manifest = make_run(run_request, store, private=home.organiser_folder(), home=home)
     shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
     weights = FlatParameters(initial_model(manifest, None, store)).theta

@@ -59,6 +59,20 @@ def test_two_runs_are_compared_on_the_same_questions(folder: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_every_run_after_a_repeated_option_is_compared(folder: Path) -> None:
+    command: tuple[str, ...] = "evaluate", f"--home={folder / 'home'}", "--run=bad", "--compare=good"
+    assert "do not hold out the same data" in refused(*command, "--compare=other")
+    assert "names one run twice" in refused(*command, "--compare=good")
+    command += "--compare=other", f"--data={folder / 'chats.jsonl'}", "--max-tokens=100"
+    document = json.loads(done(*command, "--json"))
+    (data,) = document["data"]
+    assert [run["run"] for run in document["runs"]] == ["bad", "good", "other"]
+    right = [result["exact_match"]["right"] for result in data["results"]]
+    assert [test["only_right"] for test in data["against"]] == [[0, right[1]], [0, right[2]]]
+    assert done(*command).count("Answers that only one run gets right") == 2
+
+
+@pytest.mark.slow
 def test_a_held_out_set_that_the_other_run_may_have_trained_on_is_not_used(folder: Path) -> None:
     command = "evaluate", f"--home={folder / 'home'}", "--run=good"
     assert "do not hold out the same data" in refused(*command, "--compare=other")
@@ -112,4 +126,4 @@ def test_only_questions_that_both_runs_were_asked_count_for_the_difference() -> 
         return RunResult(TextLoss(LossSum(1.0, 1), 1), AnswerScore(predictions=predictions))
 
     pair = PairedResults("data", [result("yyyynnyy"), result("ynnnyn")])
-    assert (pair.num_only_correct, pair.p_value) == ((3, 1), 0.625)
+    assert (pair.num_only_correct(1), pair.p_value(1)) == ((3, 1), 0.625)

@@ -1,6 +1,7 @@
 """A run ends with the best weights that a peer has measured, also if no snapshot had them."""
 
 import asyncio
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -9,14 +10,16 @@ import torch
 
 from llm_node.cli.reports.descriptions import summary_lines
 from llm_node.results.assemble import load_weights
+from llm_node.results.best_weights import best_weights
 from model.evaluate import LossSum
 from model.training.trainer import FullModelTrainer
 from node.learners.full_model_learner import FullModelLearner
 from node.rounds.learner import HeldoutLoss
 from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
-from node.runtime.layout import RunFile
-from tests.bootstrap.stories import exported, has_weights, story, swarm_of
+from node.runtime.layout import RunFile, peer_folder
+from tests.bootstrap.stories import exported, has_weights, kept, story, swarm_of
+from tests.node.learners.learners import learner_of
 from tests.node.peer.outcomes import assert_one_model
 from tests.node.pretrained import run_from
 from tests.node.runs import Run
@@ -39,10 +42,8 @@ def spoil_after_training(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(TrainingState, "end_training", spoil)
 
 
-@virtual
-async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last_ones(
-    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def overfit(monkeypatch: pytest.MonkeyPatch) -> list[torch.Tensor]:
+    """Train on the first few batches only. The result grows by an entry in each step."""
     real = FullModelLearner._next_sequences
     batches: list[torch.Tensor] = []
 
@@ -51,6 +52,40 @@ async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last
         return batches[len(batches) % 8 if len(batches) > 8 else -1]
 
     monkeypatch.setattr(FullModelLearner, "_next_sequences", repeat_few)
+    return batches
+
+
+@pytest.mark.parametrize("has_snapshots", [False, True])
+@virtual
+async def test_a_stopped_run_gives_its_best_weights_too(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_snapshots: bool
+) -> None:
+    overfit(monkeypatch)
+    swarm = swarm_of(
+        run, tmp_path, total_rounds=100, inner__lr=0.02, sync__snapshot_interval_s=12 if has_snapshots else 3600
+    )
+    async with swarm.organiser():
+        await swarm.live("a", step_s=0.5, call_s=0.001, max_rounds=10)
+    manifest = swarm.signed.manifest
+    folder = swarm.controls().folder
+    shutil.copytree(swarm.folder("a"), peer_folder(folder))  # as in the home of `train`
+    if has_snapshots:
+        shutil.rmtree(peer_folder(folder) / RunFile.BEST_WEIGHTS)
+    lowest = (
+        min(old.approved.loss or 0.0 for old in kept(swarm)) if has_snapshots else min(measured(swarm, "a").values())
+    )
+    learner = learner_of(manifest, run[1])
+    chosen = best_weights(manifest, folder, device="cpu")
+    assert learner.evaluate(chosen.weights) == pytest.approx(lowest, rel=0.01)
+    assert "--last" in chosen.choice_notes[0]
+    assert (learner.evaluate(load_weights(manifest, folder, round="last").weights) or 0.0) > 1.1 * lowest
+
+
+@virtual
+async def test_a_run_that_overfits_ends_with_its_best_weights_and_keeps_its_last_ones(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    batches = overfit(monkeypatch)
     swarm = swarm_of(run, tmp_path, total_rounds=24, inner__lr=0.02, **NO_SNAPSHOTS)
     async with swarm.organiser():
         summary = await swarm.live("a", step_s=0.5, call_s=0.001)

@@ -72,12 +72,25 @@ def test_a_run_folder_that_cannot_be_created_is_an_error(tmp_path: Path) -> None
 def test_runs_are_listed_in_the_order_of_their_last_use(tmp_path: Path, run: Run) -> None:
     home = Home.at(tmp_path)
     folders = [home.run(RunId(name * 32)) for name in ("aa", "bb", "cc")]
-    for age, folder in zip((3, 1, 2), folders, strict=True):
-        keep_manifest(folder, run[0])
+    for age, folder in zip((3, 1, 2), folders, strict=True):  # as a version without the record has left them
+        write_state(folder / "manifest.bin", run[0].pack())
         os.utime(folder / "manifest.bin", (1.7e9 - age, 1.7e9 - age))
     assert [folder.name[:2] for folder in home.runs()] == ["aa", "cc", "bb"]
     keep_manifest(folders[0], run[0])  # as when the run is joined again
     assert [folder.name[:2] for folder in home.runs()] == ["cc", "bb", "aa"]
+
+
+def test_the_latest_run_depends_neither_on_file_times_nor_on_the_clock(tmp_path: Path, run: Run) -> None:
+    home = Home.at(tmp_path)
+    unrecorded, first, second = (home.run(RunId(name * 32)) for name in ("cc", "bb", "aa"))
+    write_state(unrecorded / "manifest.bin", run[0].pack())
+    keep_manifest(first, run[0])
+    with patch("time.time_ns", return_value=5):
+        keep_manifest(second, run[0])
+    for time_s, folder in enumerate([second, first, unrecorded]):  # as after `cp -r`
+        for file in folder.iterdir():
+            os.utime(file, (4e9 + time_s, 4e9 + time_s))
+    assert home.runs() == [unrecorded, first, second]
 
 
 def test_a_stored_manifest_survives_a_full_disk(tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -103,7 +103,7 @@ def test_revoke_accepts_a_name_a_link_a_key_and_a_peer(at: str, home: Path) -> N
     assert "Revoked invitation" in done("revoke", keys[1][-8:], at)
     assert "Excluded peer" in done("revoke", key_of("anna").peer_id[-8:], at)
     assert control_in(home).revoked == [*keys, key_of("anna").peer_id]
-    assert "when you start `llm-node bootstrap MANIFEST --home " in done("revoke", "club", at)
+    assert "when you start `llm-node bootstrap --home " in done("revoke", "club", at)
     assert done("invite", "--list", at).count("revoked") == 3
 
 

@@ -11,6 +11,7 @@ from node.runtime.home import blobs_of, load_run, note_export, peer_home
 from node.runtime.origin import RunOrigin, write_origin
 from node.units import size
 from protocol.blobs.store import BlobStore
+from protocol.errors import UserError
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.manifest import InitialStateSpec
 from tests.llm_node.cli.runner import done, invoke, refused
@@ -60,6 +61,20 @@ def test_what_an_unpublished_run_needs_stays_and_is_named(history: History, tmp_
     note_draft(history.home, tmp_path / "run.toml", draft)
     assert f"{size(2_000_000)} in {history.home.prepared}" in done("runs", "--remove", "old", "--force")
     assert BlobStore(history.home.prepared).has(blob)
+
+
+def test_what_a_running_init_reuses_stays(history: History, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    blob = prepared_for(history, "old")
+
+    def prepare(*_arguments: object) -> None:
+        assert "delete that folder" not in done("runs", "--remove", "old", "--force")
+        raise UserError("enough")
+
+    monkeypatch.setattr("llm_node.cli.preparing.prepare_run", prepare)
+    assert refused("init", tmp_path / "run.toml") == "enough"
+    assert history.home.runs() == [history.folders["latest"]]
+    assert BlobStore(history.home.prepared).has(blob)
+    assert "delete that folder" in done("runs")
 
 
 def test_a_trained_model_is_only_removed_with_force(history: History) -> None:
