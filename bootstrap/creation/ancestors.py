@@ -3,7 +3,7 @@
 An export names its run (model/formats/run_mark.py), and each run's `Lineage` names its parents. Their training data is
 in their folders in this home, so it is compared here and never published.
 
-Another home lacks that data. The new run then holds out as much as its parent did. If that gives the parent's own
+Another home lacks that data. With data of a similar size, the new run then holds out as much as its parent did. If that gives the parent's own
 training set and held-out set, nothing is in doubt. Otherwise the lineage says that the scores may be too good.
 """
 
@@ -57,7 +57,8 @@ class Ancestors:
         self._parents = parents
         self._found: list[_Ancestor] = []
         self._doubts: list[str] = []
-        self._shares_data = False
+        self._sharing: _Ancestor | None = None
+        """The nearest one that has trained some of the new data."""
         runs = [parent.run for parent in parents]
         for number, run in enumerate(runs):  # the list grows meanwhile
             if run not in runs[:number] and (ancestor := self._find(home, run)):
@@ -96,12 +97,13 @@ class Ancestors:
     def have_memorized(self) -> bool:
         return any(ancestor.manifest.memorizes for ancestor in self._found)
 
-    @property
-    def heldout_tokens(self) -> int:
-        """After `compare`, the size of the parent's public held-out set, if the data may be the same. Otherwise 0."""
-        sizes = [parent.heldout_tokens for parent in self._parents[:1]]
-        sizes += [one.data.heldout_tokens for one, _ in self._found if one.evaluation_set == "held-out"]
-        return next(filter(None, sizes), 0) if self._shares_data or self._doubts else 0
+    def heldout_tokens(self, num_tokens: int) -> int:
+        """The size of an ancestor's public held-out set, if new data of this size may be its data; otherwise 0."""
+        if self._sharing is not None and self._sharing.manifest.evaluation_set == "held-out":
+            return self._sharing.manifest.data.heldout_tokens
+        # At most half of the data is held out.
+        similar = (mark for mark in self._parents if mark.train_tokens <= num_tokens <= 2 * mark.train_tokens)
+        return next(similar, RunMark()).heldout_tokens if self._doubts else 0
 
     def compare(self, candidates: HeldoutCandidates, encoder: Encoder) -> None:
         """Find the candidates that any ancestor has trained. `encoder` has made their tokens."""
@@ -118,7 +120,8 @@ class Ancestors:
                     self._doubts.append(f"its earlier {ancestor.name} had another tokenizer or chat template")
             except UserError:
                 self._doubts.append(f"the data of its earlier {ancestor.name} was not complete in this home")
-        self._shares_data = not candidates.are_all_untrained
+            if self._sharing is None and not candidates.are_all_untrained:
+                self._sharing = ancestor
 
     def lineage(self, data: DataSpec) -> Lineage:
         """The lineage of the new run, which has this data."""

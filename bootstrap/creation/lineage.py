@@ -71,4 +71,5 @@ def mark_of(manifest: Manifest, lineage: Lineage) -> RunMark:
     """The mark for an export of this run."""
     if manifest.evaluation_set != "held-out":
         return RunMark(manifest.run_id)
-    return RunMark(manifest.run_id, manifest.data.heldout_tokens, "" if lineage.doubt else split_hash(manifest.data))
+    data = manifest.data
+    return RunMark(manifest.run_id, data.train_tokens, data.heldout_tokens, "" if lineage.doubt else split_hash(data))

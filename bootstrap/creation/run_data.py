@@ -411,7 +411,7 @@ class RunData:
             sources=sources,
             asked_tokens=self._heldout_tokens,
             run_tokens=run_tokens,
-            earlier_tokens=self.ancestors.heldout_tokens,
+            earlier_tokens=self.ancestors.heldout_tokens(num_tokens),
             untrained=self._untrained,
             has_private=has_private,
         )
