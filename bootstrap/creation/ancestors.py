@@ -3,8 +3,9 @@
 An export names its run (model/formats/run_mark.py), and each run's `Lineage` names its parents. Their training data is
 in their folders in this home, so it is compared here and never published.
 
-Another home lacks that data. With data of a similar size, the new run then holds out as much as its parent did. If that gives the parent's own
-training set and held-out set, nothing is in doubt. Otherwise the lineage says that the scores may be too good.
+Another home lacks that data. With data of a similar size, the new run then holds out as much as its parent did. If
+that gives the parent's own training set and held-out set, nothing is in doubt. Otherwise the lineage says that the scores
+may be too good.
 """
 
 import math
@@ -90,7 +91,7 @@ class Ancestors:
 
     @property
     def names(self) -> str:
-        """Those that are in this home, for a message; empty if there are none."""
+        """The ancestors that are in this home, for a message; empty if there are none."""
         return " and ".join(ancestor.name for ancestor in self._found)
 
     @property

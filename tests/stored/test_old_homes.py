@@ -14,7 +14,7 @@ from bootstrap.restarting.run_opening import local_manifest, open_run, read_mani
 from node.checkpoints.approved import current, read_approved
 from node.limits.settings import read_limits
 from node.runtime.home import Home, load_run
-from node.runtime.layout import RunFile
+from node.runtime.layout import HomeFile, RunFile
 from node.runtime.local_heldout import read_local_heldout
 from node.status.timeline import Timeline
 from node.swarm.control_file import ControlFile
@@ -98,7 +98,7 @@ def test_all_runs_are_listed_and_removing_them_leaves_nothing_of_them(number: in
     for name in RUNS[:-1]:
         assert expected[name]["values"]["id"][:12] in listed
         done("runs", f"--remove={name.partition('-')[2]}", "--force", at)
-    left = {re.sub(r"\..*", "", name) for name in contents(tmp_path / "organiser")}
+    left = {re.sub(r"\..*", "", name) for name in contents(tmp_path / "organiser") if name != HomeFile.PREPARED_LOCK}
     assert left <= {"format", "identity", "limits", "traffic", "organiser/invitations"}
 
 

@@ -133,7 +133,9 @@ def test_two_runs_with_the_same_name_must_be_chosen_by_id(home: Home, run: Run) 
 def test_a_run_with_a_damaged_manifest_does_not_hide_other_runs(home: Home, run: Run) -> None:
     broken = home.root / "runs" / ("ab" * 32)
     broken.mkdir()
-    (broken / "manifest.bin").write_bytes(b"garbage")
+    keep_manifest(broken, run[0])
+    for file in broken.glob("manifest.bin*"):
+        file.write_bytes(b"garbage")
     assert load_run(home, run[0].manifest.name)[0] == run[0].manifest
     with pytest.raises(UserError, match="damaged"):
         load_run(home, None)

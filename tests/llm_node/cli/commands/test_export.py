@@ -10,14 +10,16 @@ from safetensors.torch import load_file
 
 from llm_node.results.trained_model import load_trained
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home
+from node.runtime.home import Home, keep_manifest
 from protocol.errors import UserError
+from protocol.run.signed_manifest import SignedManifest
 from tests.llm_node.cli.runner import done, invoke, refused
 from tests.llm_node.results.exports import with_template
 from tests.llm_node.results.local_hub import TOKEN, LocalHub, local_hub
 from tests.node.homes import left_home
 from tests.node.runs import Run
 from tests.protocol.manifests import CUSTOM
+from tests.protocol.samples import ORGANISER
 
 pytestmark = pytest.mark.filterwarnings("ignore:Use 'content=:DeprecationWarning")  # from within huggingface_hub
 
@@ -146,6 +148,6 @@ def test_a_failed_upload_is_one_line_and_keeps_the_export(
 
 
 def test_the_export_of_a_diverged_custom_model_has_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.runtime.home.load_run", Mock(return_value=(CUSTOM, tmp_path)))
+    keep_manifest(Home.at(tmp_path).run(CUSTOM.run_id), SignedManifest.sign(CUSTOM, ORGANISER))
     monkeypatch.setattr("llm_node.results.custom_export.export_custom", Mock(return_value=(3, True)))
     assert "diverged" in done("export", tmp_path / "model", f"--home={tmp_path}").partition("after round 3")[2]
