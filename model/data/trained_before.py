@@ -42,7 +42,8 @@ class _SpanHasher:
         self._num_tokens = len(tokens)
 
     def spans(self, starts: _Positions, ends: _Positions) -> Hashes:
-        return (self._sums[ends] - self._sums[starts]) * self._inverses[starts]
+        hashes: Hashes = (self._sums[ends] - self._sums[starts]) * self._inverses[starts]
+        return hashes
 
     def between(self, start: int, ends: _Positions, *, gap: int = 0) -> Hashes:
         """The spans up to each end. Each begins `gap` tokens after the end before it."""

@@ -148,6 +148,7 @@ def test_a_failed_upload_is_one_line_and_keeps_the_export(
 
 
 def test_the_export_of_a_diverged_custom_model_has_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    keep_manifest(Home.at(tmp_path).run(CUSTOM.run_id), SignedManifest.sign(CUSTOM, ORGANISER))
+    custom = CUSTOM.model_copy(update={"organiser": ORGANISER.peer_id})
+    keep_manifest(Home.at(tmp_path).run(custom.run_id), SignedManifest.sign(custom, ORGANISER))
     monkeypatch.setattr("llm_node.results.custom_export.export_custom", Mock(return_value=(3, True)))
     assert "diverged" in done("export", tmp_path / "model", f"--home={tmp_path}").partition("after round 3")[2]
