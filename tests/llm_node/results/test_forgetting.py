@@ -188,7 +188,8 @@ def test_the_loss_of_the_export_needs_no_initial_model(
 ) -> None:
     monkeypatch.setattr("llm_node.cli.whole_run.run_result.starting_model", Mock(side_effect=UserError("no memory")))
     assert trained.run_folder
-    loss, warning = result_lines(checked(trained, folder / "out"), trained.run_folder)
+    loss, doubt, warning = result_lines(checked(trained, folder / "out"), trained.run_folder)
+    assert "was not in this home" in doubt  # the base is an export of another home
     assert loss.startswith("Held-out loss of the export: ")
     assert "no memory" in warning
 
