@@ -72,7 +72,7 @@ def choose_sequence_tokens(
     earlier_tokens: int = 0,
     conversation_tokens: Sequence[Sequence[int]] = (),
 ) -> int:
-    """The sequence length of a run.
+    """The sequence length that suits most of a run's data. `length_for_longest` raises it for the rest.
 
     Args:
         num_tokens: the tokens of the data, or those of the run if they are fewer.
@@ -105,6 +105,12 @@ def choose_sequence_tokens(
         if intended / 2 <= length <= 2 * intended
     ]
     return min([intended, *nearby], key=cost)
+
+
+def length_for_longest(sequence_tokens: int, *, longest_tokens: int, context_tokens: int) -> int:
+    """The sequence length, raised if the longest sample of a conversation needs that. Otherwise an answer would be dropped."""
+    is_enough = longest_tokens <= sequence_tokens + 1
+    return sequence_tokens if is_enough else max(min(length_to_fit(longest_tokens), context_tokens), sequence_tokens)
 
 
 def local_sequence_tokens(run_tokens: float) -> int:

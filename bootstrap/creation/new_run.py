@@ -196,20 +196,25 @@ def make_run(
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
             draft = _draft(request, config, weights=None)
         encoder = _encoder(draft, tokenizer, _with_thinking_mode(chat_template, data))
+        if weights and not is_own_model(weights):
+            encoder = replace(encoder, context_tokens=config.max_sequence_tokens)
         if longest := _longest_sequence_to_choose(request, config, weights):
-            encoder = replace(encoder, sequence_tokens=longest)
+            window = min(longest, MAX_CHOSEN_SEQUENCE_TOKENS)
+            encoder = replace(encoder, sequence_tokens=window, max_sequence_tokens=longest)
         data.check(encoder)
         if longest:
             earlier = draft.inner.sequence_tokens if weights and is_own_model(weights) else 0
             length = data.sequence_tokens(encoder, is_from_scratch=weights is None, earlier_tokens=earlier)
             request = _with_overrides(request, {"inner.sequence_tokens": length})
             draft = _draft(request, config, weights=weights)
-            encoder = replace(encoder, sequence_tokens=length)
+            # The context of a pretrained model is stored before the data, so it cannot grow any further.
+            longest = min(longest, draft.model.max_sequence_tokens) if weights else longest
+            encoder = replace(encoder, sequence_tokens=length, max_sequence_tokens=longest)
         if draft.has_local_data and (chat_template or any(data.conversation_tokens(encoder))):
             request = _with_context_for_sites(request, draft, weights=weights)
             draft = _draft(request, config, weights=weights)
         own = None if data.own is None else data.own.survey(encoder)
-        own_tokens = 0 if own is None else max(round(own.usable_tokens(encoder.sequence_tokens)), 1)
+        own_tokens = 0 if own is None else max(round(own.usable_tokens(encoder.limit_tokens)), 1)
         check_outer_momentum(draft)
         if check_draft:
             check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
@@ -236,6 +241,11 @@ def make_run(
         stored = data.store(
             draft, encoder, store, private=private, length=lambda sized: _expected_length(request, sized, own_tokens)
         )
+        if data.stored_sequence_tokens > draft.sequence_tokens:
+            request = _with_sequence_tokens(request, data.stored_sequence_tokens)
+            draft = _draft(request, config, weights=weights).model_copy(update={"initial_state": draft.initial_state})
+            if check_draft:
+                check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         stored = stored.model_copy(update={"order_seed": request.seed})
         if has_secret_prompt:
             stored = stored.model_copy(update={"has_possible_secrets": True})
@@ -548,7 +558,14 @@ def _longest_sequence_to_choose(request: RunRequest, config: ModelSpec | Transfo
     if weights and is_own_model(weights) and isinstance(config, ModelSpec):  # its context grows with the length
         is_fixed = "model.max_sequence_tokens" in overrides or config.max_sequence_tokens >= MAX_CHOSEN_SEQUENCE_TOKENS
         return 0 if is_fixed else MAX_CHOSEN_SEQUENCE_TOKENS
-    return min(int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens)), MAX_CHOSEN_SEQUENCE_TOKENS)
+    return int(overrides.get("model.max_sequence_tokens", config.max_sequence_tokens))
+
+
+def _with_sequence_tokens(request: RunRequest, length: int) -> RunRequest:
+    """A context that `_with_context_for_sites` has chosen grows too."""
+    name = "model.max_sequence_tokens"
+    context = {name: max(request.overrides[name], length)} if request.overrides and name in request.overrides else {}
+    return _with_overrides(request, {"inner.sequence_tokens": length} | context)
 
 
 def _with_overrides(request: RunRequest, settings: dict[str, Any]) -> RunRequest:

@@ -3,6 +3,7 @@
 import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from itertools import zip_longest
 from pathlib import Path
 
@@ -12,6 +13,7 @@ from bootstrap.creation.data_defaults import (
     MIN_SOURCE_SAMPLE_TOKENS,
     choose_sample_tokens,
     choose_sequence_tokens,
+    length_for_longest,
     length_with_margin,
     local_sequence_tokens,
 )
@@ -29,6 +31,7 @@ from model.data.mixing import MAX_EPOCHS, training_sizes
 from model.data.overlap import PASSAGE_TOKENS, HeldoutFilter, find_overlap
 from model.data.questions import join_questions
 from model.data.reading.options import ReadOptions
+from model.data.reading.records import check_columns_were_read
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
 from model.data.shards import ShardIndex, decode_tokens, token_dtype
@@ -43,6 +46,7 @@ from protocol.helpers.state_files import read_state, write_state
 from protocol.identity import BlobId
 from protocol.run.data_plan import DataPart
 from protocol.run.manifest import DataSpec, Manifest, SourceSpec
+from protocol.run.step_rule import with_sequence_tokens
 from protocol.run.work_units import WorkUnits
 
 SHARD_TOKENS = 1 << 19
@@ -87,6 +91,10 @@ class RunData:
         """Set it before `store`."""
         self._untrained: dict[bytes, int] | None = None
         """See `HeldoutChooser.untrained`."""
+        self.stored_sequence_tokens = 0
+        """Set by `store`. It exceeds the draft's length if a conversation is longer than those that were measured."""
+        self._usual_tokens = 0
+        """The sequence length before it was raised for the longest conversations; 0 if it was not."""
         self.results: list[SourceResult] = []
         """One for each source. `store` fills them in."""
         for number, use in enumerate(sources, 1):
@@ -150,7 +158,7 @@ class RunData:
         return [reader.survey(encoder).conversation_tokens for reader in [*self._readers, self.own] if reader]
 
     def sequence_tokens(self, encoder: Encoder, *, is_from_scratch: bool, earlier_tokens: int) -> int:
-        """The sequence length that suits the data. It is at most that of the encoder."""
+        """The sequence length that suits the data. It exceeds the encoder's only for answers that would be dropped."""
         own = [self.own] if self.own else []
         lengths = self.conversation_tokens(encoder)
         if self._trained or own:
@@ -165,7 +173,21 @@ class RunData:
             length = earlier_tokens or local_sequence_tokens(self._run_tokens)
         if not self._trained:
             length = max(length, length_with_margin(lengths))
-        return min(length, int(encoder.sequence_tokens))
+        length = min(length, int(encoder.sequence_tokens))
+        longest = max(reader.longest_tokens(replace(encoder, sequence_tokens=length)) for reader in self._readers)
+        return self._raised_length(length, longest_tokens=longest, encoder=encoder)
+
+    def _raised_length(self, length: int, *, longest_tokens: int, encoder: Encoder) -> int:
+        raised = length_for_longest(length, longest_tokens=longest_tokens, context_tokens=encoder.max_sequence_tokens)
+        self._usual_tokens = self._usual_tokens or length * (raised > length)
+        return raised
+
+    def _length_lines(self) -> list[str]:
+        line = (
+            f"Sequence length: {self.stored_sequence_tokens:,} tokens, so that the longest conversations are trained whole; "
+            f"to skip them, add --set inner.sequence_tokens={self._usual_tokens}"
+        )
+        return [line] * bool(self._usual_tokens)
 
     def expected_tokens(self, encoder: Encoder) -> int:
         """A high estimate of the training tokens, before they are stored. A download counts as large."""
@@ -195,6 +217,14 @@ class RunData:
         with temporary_token_file(width) as file, self._reporting_what_was_read():
             self._tokenise(encoder, file)
             self._compare_with_ancestors(encoder, file)
+            if self._trained:
+                check_columns_were_read((result.read for result in self.results), reading=self._reading)
+            longest = max(result.longest_tokens for result in self.results)
+            self.stored_sequence_tokens = self._raised_length(
+                draft.sequence_tokens, longest_tokens=longest, encoder=encoder
+            )
+            draft = with_sequence_tokens(draft, self.stored_sequence_tokens)
+            self.notes += self._length_lines()
             data = draft.data.model_copy(update={"memorizes": self._should_memorize()})
             draft = draft.model_copy(update={"data": data})
             held = self._hold_out(draft, file, length=length, has_private=private is not None)
@@ -342,7 +372,7 @@ class RunData:
         if self._weights:
             return [max(total * weight / sum(self._weights), MIN_SOURCE_SAMPLE_TOKENS) for weight in self._weights]
         local = [reader for reader in self._trained if not reader.source.is_remote]
-        sizes = {reader: max(reader.survey(encoder).usable_tokens(encoder.sequence_tokens), 1) for reader in local}
+        sizes = {reader: max(reader.survey(encoder).usable_tokens(encoder.limit_tokens), 1) for reader in local}
         # The size of a download is unknown, so each must suffice alone.
         return [total * sizes[reader] / sum(sizes.values()) if reader in sizes else total for reader in self._trained]
 

@@ -44,6 +44,7 @@ class SourceResult:
         epochs: how often its training text is in the shards; less than 1 if a part is left out.
         sampling: says which part was prepared; empty if all was.
         num_heldout_copies: documents that were dropped because a held-out source has them too.
+        longest_tokens: the length of its longest sample of a conversation.
         system_prompts: the first two different ones of its conversations. None stands for a conversation without one.
     """
 
@@ -55,6 +56,7 @@ class SourceResult:
     epochs: float = 1.0
     sampling: str = ""
     num_heldout_copies: int = 0
+    longest_tokens: int = 0
     system_prompts: set[str | None] = field(default_factory=set)
 
 
@@ -98,6 +100,13 @@ class SourceReader:
             self._survey = survey(self._read(ReadReport(), "Measuring", max_chars), encoder)
         return self._survey
 
+    def longest_tokens(self, encoder: Encoder) -> int:
+        """An estimate of `SourceResult.longest_tokens`, before the source is tokenised."""
+        size = self.survey(encoder)
+        if (longest := max(size.conversation_tokens, default=0)) > encoder.sequence_tokens + 1:
+            return size.longest_tokens(encoder)
+        return longest
+
     def tokenise(self, encoder: Encoder, *, file: TokenFile, number: int, target_tokens: float) -> None:
         """Add the source to the file, or a sample of about `target_tokens`. Held-out sources must come first."""
         result = self.result
@@ -136,7 +145,7 @@ class SourceReader:
     def extent(self, encoder: Encoder, target_tokens: float) -> tuple[float, float]:
         """The entry of `PartsJob.extents` for up to this many tokens, and an estimate of its tokens."""
         size = self.survey(encoder)
-        usable = max(size.usable_tokens(encoder.sequence_tokens), 1)
+        usable = max(size.usable_tokens(encoder.limit_tokens), 1)
         if self.source.is_remote:
             return target_tokens / usable * size.num_chars, target_tokens
         return (target_tokens / usable, target_tokens) if target_tokens < _MAX_FRACTION * usable else (1.0, usable)
@@ -146,6 +155,7 @@ class SourceReader:
         is_duplicate = not file.add(document, number)
         is_copy = is_duplicate and result.use.is_trained and file.add_copy(document, number)
         result.counts.add(document, is_duplicate=is_duplicate, is_copy=is_copy)
+        result.longest_tokens = max(result.longest_tokens, document.longest_tokens)
         if result.sample is None or (document.is_conversation and not result.sample.is_conversation):
             result.sample = document
         if document.is_conversation and len(result.system_prompts) < 2:
@@ -183,7 +193,7 @@ class SourceReader:
 
     def _draw_sample(self, documents: Iterator[Document], encoder: Encoder, target_tokens: float) -> Iterator[Document]:
         size = self.survey(encoder)
-        fraction = target_tokens / max(size.usable_tokens(encoder.sequence_tokens), 1)
+        fraction = target_tokens / max(size.usable_tokens(encoder.limit_tokens), 1)
         purpose = "--tokens" if self.result.use.is_trained else "the held-out set"
         if self.source.is_remote:
             left_chars = fraction * size.num_chars

@@ -21,6 +21,7 @@ from llm_node.results.evaluation import (
     in_total,
     sample_documents,
     starting_model,
+    with_room_for,
 )
 from llm_node.results.exact_match import score_answers
 from llm_node.results.forgetting import ask_general_questions
@@ -89,7 +90,8 @@ def _measure_source(
     sample = encode_sample(trained, documents, report, max_tokens=request.max_tokens)
     _print_report(source, report)
     (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
-    return replace(losses, sample=sample, score=score_answers(trained, sample.questions, writes_all=request.writes_all))
+    score = score_answers(with_room_for(trained, sample), sample.questions, writes_all=request.writes_all)
+    return replace(losses, sample=sample, score=score)
 
 
 def compare_runs(runs: Sequence[TrainedModel], request: EvaluationRequest) -> None:

@@ -170,7 +170,7 @@ def encode_sample(
         encoder,
         only_answers=only_answers or encoder.only_answers,
         sequence_tokens=max(manifest.sequence_tokens, context_tokens),
-        length_advice="shorten them",
+        max_sequence_tokens=manifest.model.max_sequence_tokens,
     )
     used = []
     num_tokens = 0
@@ -188,6 +188,12 @@ def encode_sample(
         questions=read_questions(b"".join(document.question_line for document in used)),
         longest_tokens=max((length for document in used for length in document.sample_lengths), default=0),
     )
+
+
+def with_room_for(trained: TrainedModel, sample: SourceSample) -> TrainedModel:
+    """A copy that may be asked the longest question of a sample. The run's length limits only the organiser's questions."""
+    length = max(trained.manifest.sequence_tokens, sample.longest_tokens - 1)
+    return replace(trained, manifest=with_sequence_tokens(trained.manifest, length))
 
 
 def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:

@@ -13,6 +13,7 @@ from llm_node.results.evaluation import (
     heldout_questions,
     heldout_tokens,
     text_loss,
+    with_room_for,
 )
 from llm_node.results.exact_match import score_answers
 from llm_node.results.scores import AnswerScore, Prediction
@@ -118,5 +119,6 @@ def compare_on_sample(
     for run in runs:
         encoded = encode_sample(run, sample, report if run is runs[0] else ReadReport(), only_answers=True)
         loss = text_loss(run, {sample.name: encoded.tokens}, longest_tokens=encoded.longest_tokens)
-        results.append(RunResult(loss, score_answers(run, encoded.questions, writes_all=writes_all)))
+        score = score_answers(with_room_for(run, encoded), encoded.questions, writes_all=writes_all)
+        results.append(RunResult(loss, score))
     return PairedResults(sample.name, results)

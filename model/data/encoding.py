@@ -1,7 +1,8 @@
 """Turns documents into tokens, stored as shards.py describes, and marks which tokens of a conversation are trained.
 
 A conversation becomes one document, even if it has several samples (samples.py), so it is held out or trained as a whole.
-An answer is dropped if it does not fit into a sequence even with the shortest window of its prompt.
+An answer is dropped if it does not fit into a sequence even with the shortest window of its prompt. The report then
+names the length that it needs.
 
 The next batch of documents is read while the tokenizer works on all cores, which hides the time for reading.
 """
@@ -23,6 +24,7 @@ from model.data.documents import Conversation, Document, SourcePlace, plain_text
 from model.data.questions import question_line
 from model.data.reading.report import ReadReport
 from model.data.samples import Rendered, SampleWriter, TokenisedSample, TrainingSample, tokenise_samples
+from model.data.sequence_length import length_to_fit
 from model.data.shards import Tokens, between_boundaries, boundary, token_dtype
 from model.data.tokenizer import Offsets, Tokenizer
 from model.data.turns import TurnHashes, turn_hashes
@@ -84,6 +86,11 @@ class Encoded(NamedTuple):
         return self.num_samples > 0
 
     @property
+    def longest_tokens(self) -> int:
+        """Of its samples; 0 for plain text."""
+        return max(self.sample_lengths, default=0)
+
+    @property
     def sample_lengths(self) -> list[int]:
         """Empty for plain text. Windows count once, or a single long conversation would decide the sequence length."""
         lengths = [*map(len, between_boundaries(self.tokens))] if self.is_conversation else []
@@ -103,6 +110,8 @@ class Encoder:
         chat_template: empty if the run has none. Then conversations are skipped.
         only_answers: whether only the assistant's turns of a conversation are trained, or all its tokens.
         sequence_tokens: the length of the run's training sequences.
+        max_sequence_tokens: the length to which they can still grow, for answers that fit in no other way.
+        context_tokens: the longest sequence that the model allows; 0 if that is not known.
         length_advice: what the report says about conversations that are longer.
         untrained: tokens that the model cannot learn to write (end_tokens.py). Answers with them are reported.
     """
@@ -112,6 +121,8 @@ class Encoder:
     chat_template: str = ""
     only_answers: bool = True
     sequence_tokens: float = math.inf
+    max_sequence_tokens: int = 0
+    context_tokens: int = 0
     length_advice: str = "shorten them, or create the run with a higher --set inner.sequence_tokens"
     untrained: tuple[str, ...] = ()
 
@@ -151,13 +162,19 @@ class Encoder:
                         is_empty = False
                         yield encoded
         if is_empty:
-            raise DataError(f"no token of {name} would be trained: {' | '.join(report.skipped_lines()[:3])}")
+            raise DataError(
+                f"no token of {name} would be trained: {' | '.join([*report.skipped_lines()[:3], *report.length_lines()])}"
+            )
 
     def _texts(
         self, groups: Iterable[list[Document]], template: ChatTemplate, report: ReadReport
     ) -> Iterator[str | Rendered]:
         writer = SampleWriter(
-            template, tokenizer=self.tokenizer, only_answers=self.only_answers, max_tokens=self._max_tokens
+            template,
+            tokenizer=self.tokenizer,
+            only_answers=self.only_answers,
+            max_tokens=self.sequence_tokens + 1,
+            context_tokens=max(self.context_tokens, self.max_sequence_tokens),
         )
         for group in groups:
             conversations = [document for document in group if not isinstance(document, str)]
@@ -188,22 +205,24 @@ class Encoder:
         data = bytearray()
         is_windowed = False
         question = Question()
-        num_dropped = rendered.num_too_long
+        dropped: list[float] = [math.inf] * rendered.num_too_long
+        """The tokens that each dropped answer needs."""
         for sample, ids, offsets in chain.from_iterable(islice(tokenised, len(rendered.samples))):
             if not parts:
                 question = _question(rendered.conversation, sample.text, offsets)
             tokens, kept = self._fit_to_context(sample, ids, offsets)
-            num_dropped += len(sample.spans) - len(kept.spans)
+            dropped += [offsets.num_starting_before(span.end) for span in sample.spans[len(kept.spans) :]]
             if kept.spans:
                 parts.append(tokens)
                 is_windowed |= sample.is_window
                 data += kept.text.encode()
                 self._report_untrained(kept, place, report)
+        reasons = [self._count_too_long(num_tokens, report) for num_tokens in dropped]
         if not parts:
-            report.drop(self._too_long, rendered.conversation)
+            report.drop(reasons[0], rendered.conversation)
             return None
-        for _ in range(num_dropped):
-            report.omit_answer(self._too_long, place)
+        for reason in reasons:
+            report.omit_answer(reason, place)
         for reason in rendered.changes:
             report.change_answer(reason, place)
         digest = hashlib.sha256(data).digest()
@@ -216,7 +235,7 @@ class Encoder:
             question,
             turn_hashes(rendered.conversation),
             rendered.conversation.system_prompt,
-            b"" if num_dropped else question_line(rendered.first_messages, rendered.conversation.tools),
+            b"" if dropped else question_line(rendered.first_messages, rendered.conversation.tools),
             place.file,
         )
 
@@ -244,12 +263,25 @@ class Encoder:
         return tokens, TrainingSample(text, spans)
 
     @property
-    def _max_tokens(self) -> float:
-        return self.sequence_tokens + 1  # the last token is only predicted
+    def limit_tokens(self) -> float:
+        """An answer is dropped if it needs a longer sequence."""
+        return max(self.sequence_tokens, self.max_sequence_tokens)
 
     @property
-    def _too_long(self) -> str:
-        return f"prompt and answer are longer than a sequence of {self.sequence_tokens:,} tokens; {self.length_advice}"
+    def _max_tokens(self) -> float:
+        return self.limit_tokens + 1  # the last token is only predicted
+
+    def _count_too_long(self, num_tokens: float, report: ReadReport) -> str:
+        """Tell the report the length that an answer needs. Returns the reason for dropping it."""
+        too_long = "prompt and answer are longer than"
+        if self.context_tokens and num_tokens > self.context_tokens + 1:
+            return (
+                f"{too_long} the model's context of {self.context_tokens:,} tokens; shorten them, or use another model"
+            )
+        if num_tokens < math.inf:
+            needed = min(length_to_fit(int(num_tokens)), self.context_tokens or math.inf)
+            report.needed_sequence_tokens = max(report.needed_sequence_tokens, int(needed))
+        return f"{too_long} a sequence of {self.limit_tokens:,} tokens; {self.length_advice}"
 
     def _report_untrained(self, sample: TrainingSample, place: SourcePlace, report: ReadReport) -> None:
         for start, end, _ in sample.spans if self.only_answers else ():

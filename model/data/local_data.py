@@ -14,9 +14,10 @@ from model.data.dataset import HELDOUT_FRACTION, MIN_EXAMPLES_TO_HOLD_OUT, heldo
 from model.data.encoding import Encoded, Encoder
 from model.data.questions import join_questions
 from model.data.reading.options import ReadOptions
+from model.data.reading.records import check_columns_were_read
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
-from model.data.sequence_length import OUTLIER_ADVICE, LengthLimit, length_to_fit, without_outliers
+from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS, LengthLimit, length_to_fit, without_outliers
 from model.data.shards import Tokens, boundary
 from model.data.token_counts import TokenCounts
 from model.data.tokenizer import Tokenizer
@@ -71,6 +72,7 @@ def run_encoder(manifest: Manifest, tokenizer: Tokenizer) -> Encoder:
         chat_template=manifest.tokenizer.chat_template,
         only_answers=manifest.data.train_on == "answers",
         sequence_tokens=manifest.inner.sequence_tokens,
+        context_tokens=manifest.model.max_sequence_tokens,
     )
 
 
@@ -92,16 +94,19 @@ def read_local_data(
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
     """
     encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
-    encoder = replace(encoder, sequence_tokens=limit.num_tokens, length_advice=limit.advice)
+    length = manifest.sequence_tokens
+    window = max(min(limit.num_tokens, MAX_CHOSEN_SEQUENCE_TOKENS), length)
+    encoder = replace(encoder, sequence_tokens=window, max_sequence_tokens=limit.num_tokens, length_advice=limit.advice)
     documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading, has_noise=has_noise)
     lengths = [length for document in documents for length in document.sample_lengths]
-    length = manifest.sequence_tokens
-    if (longest := max(without_outliers(lengths), default=0)) > length + 1:
-        length = min(length_to_fit(longest), limit.num_tokens)
-    if max(lengths, default=0) > length + 1:  # outliers are divided into windows, or skipped
+    if (usual := max(without_outliers(lengths), default=0)) > length + 1:
+        length = min(length_to_fit(usual), limit.num_tokens)
+    if length < window and max(lengths, default=0) > length + 1:  # outliers are divided into windows, if they can be
         del documents
-        encoder = replace(encoder, sequence_tokens=length, length_advice=OUTLIER_ADVICE)
+        encoder = replace(encoder, sequence_tokens=length)
         documents, summary, skipped = _read(path, manifest, encoder=encoder, reading=reading, has_noise=has_noise)
+    if (longest := max(document.longest_tokens for document in documents)) > length + 1:
+        length = min(length_to_fit(longest), limit.num_tokens)
     if length > manifest.sequence_tokens:
         summary += (
             f"; to fit your conversations, this peer uses sequences of {length:,} tokens instead of the run's "
@@ -131,6 +136,7 @@ def _read(
         counts.add(document, is_duplicate=first is not document, is_copy=is_copy)
         if is_copy:
             documents[document.digest] = first._replace(num_copies=first.num_copies + 1)
+    check_columns_were_read([report], reading=reading)
     prefixes = {prefix for document in documents.values() for prefix in document.hashes.prefixes}
     for document in [document for document in documents.values() if document.hashes.whole in prefixes]:
         counts.drop_prefix(documents.pop(document.digest))

@@ -23,6 +23,7 @@ from typing import Any, NamedTuple
 
 from model.data.chat_template import ChatTemplate, Message, RenderRequest
 from model.data.documents import Conversation
+from model.data.markers import Markers
 from model.data.reading.report import UnusableRecordError
 from model.data.reasoning import reasoning_and_content, reasoning_end, reasoning_key
 from model.data.tokenizer import Offsets, Tokenizer
@@ -48,6 +49,7 @@ _LOST_TEXT = (
 )
 _LOST_CALL = "the model's chat template rewrites a part of a tool call; use another model"
 _OTHER_SPACE = "the model's chat template changes the white space in or around the text"
+_HAD_MARKERS = "the text has the markers of the model's chat template already, so they are written only once"
 _THINKING_MODE = "written in the template's thinking mode; prompt the trained model with enable_thinking=True"
 
 _MAX_BATCHED_CHARS = 32 * 1024
@@ -170,14 +172,24 @@ class SampleWriter:
         tokenizer: its `end_of_turn` is added to an answer that the template does not end with an end token.
         only_answers: if false, the messages between the answers are trained too.
         max_tokens: the size of a window. A sample is longer only if no turn can be dropped from it.
+        context_tokens: the model's. A prompt that is far longer than this and than a window is left out.
     """
 
-    def __init__(self, template: ChatTemplate, *, tokenizer: Tokenizer, only_answers: bool, max_tokens: float) -> None:
+    def __init__(
+        self,
+        template: ChatTemplate,
+        *,
+        tokenizer: Tokenizer,
+        only_answers: bool,
+        max_tokens: float,
+        context_tokens: int,
+    ) -> None:
         self._template = template
         self._tokenizer = tokenizer
         self._end_token = re.compile("|".join(map(re.escape, tokenizer.end_tokens)))
         self._only_answers = only_answers
         self._max_tokens = max_tokens
+        self._max_prompt_chars = _MAX_CHARS_PER_TOKEN * max(max_tokens, context_tokens)
 
     def write_all(self, conversations: Sequence[Conversation]) -> Iterator[Rendered | str]:
         """For each conversation its samples, or the reason why it cannot be trained.
@@ -185,6 +197,25 @@ class SampleWriter:
         Raises:
             DataError: the template has exceeded a limit.
         """
+        plain = [*map(self._without_markers, conversations)]
+        results = self._write_plain([chat for chat in plain if not isinstance(chat, str)])
+        for given, chat in zip(conversations, plain, strict=True):
+            result = chat if isinstance(chat, str) else next(results)
+            if isinstance(result, Rendered) and chat is not given:
+                result.changes.append(_HAD_MARKERS)
+            yield result
+
+    @cached_property
+    def _markers(self) -> Markers:
+        return Markers(self._template, self._tokenizer)
+
+    def _without_markers(self, conversation: Conversation) -> Conversation | str:
+        try:
+            return self._markers.remove(conversation)
+        except UnusableRecordError as error:
+            return str(error)
+
+    def _write_plain(self, conversations: Sequence[Conversation]) -> Iterator[Rendered | str]:
         chats = [(chat, [*map(self._for_template, chat.messages)]) for chat in conversations]
         batch = [
             {number: _requests(messages[: number + 1], chat.tools) for number in self._batched_answers(chat)}
@@ -216,7 +247,7 @@ class SampleWriter:
             for _, turn in window:
                 if turn.messages[-1].get("tool_calls"):
                     self._check_calls(turn, conversation.tools)
-                if turn.span.start > _MAX_CHARS_PER_TOKEN * self._max_tokens:
+                if turn.span.start > self._max_prompt_chars:
                     rendered.num_too_long += 1
                 else:
                     self._add(samples, turn.text, turn.span, turn.messages)
@@ -273,6 +304,8 @@ class SampleWriter:
             end += len(joined) - len(text)
             text = joined
         changes = _changes(answer, text[len(prompt) : end])
+        if _LOST_TEXT in changes and not answer.get("tool_calls"):
+            raise UnusableRecordError(_LOST_TEXT)
         if reasoning and prompt != (self._template.render(history, tools=tools, is_prompt=True) or prompt):
             changes.append(_THINKING_MODE)
         return _RenderedTurn(messages, text, Span(len(prompt), end, len(prompt)), changes)

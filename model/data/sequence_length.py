@@ -12,10 +12,10 @@ from typing import NamedTuple
 from protocol.run.manifest import Manifest
 
 MAX_CHOSEN_SEQUENCE_TOKENS = 4096
+"""Longer conversations are divided into windows. A sequence exceeds this only for an answer that fits in no other way."""
 LENGTH_MULTIPLE = 16
 _OUTLIER_FACTOR = 1.5
 _ASK_ORGANISER = "ask the organiser for a run with a higher --set inner.sequence_tokens"
-OUTLIER_ADVICE = f"they are far longer than your other conversations, so shorten them, or {_ASK_ORGANISER}"
 
 
 class LengthLimit(NamedTuple):
@@ -33,16 +33,13 @@ def length_limit(manifest: Manifest, *, has_noise: bool = False, affordable_toke
         affordable_tokens: the longest sequence that fits into its memory; 0 for any.
     """
     context = manifest.model.max_sequence_tokens
-    longest = max(min(context, MAX_CHOSEN_SEQUENCE_TOKENS), manifest.sequence_tokens)
     if has_noise and manifest.sequence_tokens < context:
         advice = f"with --noise the length cannot follow your data, so shorten them, or {_ASK_ORGANISER}"
         return LengthLimit(manifest.sequence_tokens, advice)
-    if 0 < affordable_tokens < longest:
+    if 0 < affordable_tokens < context:
         advice = "longer sequences do not fit into the free memory, so shorten them, or join again with more memory"
         return LengthLimit(affordable_tokens, advice)
-    if longest == context:
-        return LengthLimit(longest, "that is the model's whole context, so shorten them")
-    return LengthLimit(longest, f"shorten them, or {_ASK_ORGANISER}")
+    return LengthLimit(context, "that is the model's whole context, so shorten them")
 
 
 def length_to_fit(num_tokens: int) -> int:
@@ -51,6 +48,6 @@ def length_to_fit(num_tokens: int) -> int:
 
 
 def without_outliers(lengths: Sequence[int]) -> list[int]:
-    """An outlier is among the longest hundredth, and much longer than all the rest."""
+    """An outlier is among the longest hundredth, and much longer than all the rest. It is divided into windows if it can be."""
     ordered = sorted(lengths, reverse=True)
     return [length for length in ordered if length <= _OUTLIER_FACTOR * ordered[len(ordered) // 100]]

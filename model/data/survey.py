@@ -29,11 +29,17 @@ class Survey:
         num_chars: of the `plain_text` of all documents.
         num_tokens: an estimate. Only duplicate texts within the sample are noticed.
         conversation_tokens: the lengths of some training samples (samples.py), with the longest ones.
+        conversations: those of the sample, and the one with the most characters.
     """
 
     num_chars: int
     num_tokens: int
     conversation_tokens: list[int]
+    conversations: list[Document]
+
+    def longest_tokens(self, encoder: Encoder) -> int:
+        """The longest sample of `conversations` with another encoder, whose windows may be shorter."""
+        return max((document.longest_tokens for document in _encode(self.conversations, encoder)), default=0)
 
     def usable_tokens(self, sequence_tokens: float) -> float:
         """A low estimate of the tokens that remain if longer conversations are dropped."""
@@ -62,6 +68,7 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
             if len(longest) > _MAX_DOCUMENTS // _DOCUMENTS_PER_LONGEST:
                 heapq.heappop(longest)
     chosen = {number: document for _, number, _, document in sample}
+    kept = chosen | {number: document for _, number, document in heapq.nlargest(1, longest)}
     longest = heapq.nlargest(len(chosen) // _DOCUMENTS_PER_LONGEST, longest)
     encoded = _encode(chosen.values(), encoder)
     added = _encode([document for _, number, document in longest if number not in chosen], encoder)
@@ -72,6 +79,7 @@ def survey(documents: Iterable[Document], encoder: Encoder) -> Survey:
         num_chars=num_chars,
         num_tokens=round(sample_tokens * num_chars / max(sample_chars, 1)),
         conversation_tokens=[length for document in encoded + added for length in document.sample_lengths],
+        conversations=[document for document in kept.values() if not isinstance(document, str)],
     )
 
 

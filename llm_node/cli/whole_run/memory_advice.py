@@ -5,8 +5,10 @@ import functools
 from collections.abc import Iterator
 from dataclasses import replace
 
+from bootstrap.creation.data_defaults import USUAL_SEQUENCE_TOKENS
 from bootstrap.creation.new_run import Drafts
 from llm_node.estimate.forecast import ADAPTERS_REMEDY, expected_speed
+from model.data.sequence_length import length_to_fit
 from model.training.memory_messages import shortage
 from node.choose_devices import memory_problem
 from node.peer.memory_budget import when_idle
@@ -25,12 +27,23 @@ def check_memory(drafts: Drafts, *, options: PeerOptions) -> None:
     draft = drafts({})
     if (problem := memory_problem(draft, options=options)) is None:
         return
-    if draft.inner.lora_rank:
-        raise UserError(f"{problem}; {ADAPTERS_REMEDY}")
-    error = UserError(str(problem))
-    for line in _offers(drafts, options):
+    error = UserError(f"{problem}; {ADAPTERS_REMEDY}" if draft.inner.lora_rank else str(problem))
+    for line in [*_length_offer(drafts, options), *([] if draft.inner.lora_rank else _offers(drafts, options))]:
         error.add_note(line)
     raise error
+
+
+def _length_offer(drafts: Drafts, options: PeerOptions) -> Iterator[str]:
+    """If the sequences are longer than usual, name their length, and halve it until the run fits."""
+    needed = length = drafts({}).sequence_tokens
+    while length > USUAL_SEQUENCE_TOKENS:
+        length = max(length_to_fit(length // 2), USUAL_SEQUENCE_TOKENS)
+        if memory_problem(drafts({"inner.sequence_tokens": length}), options=options) is None:
+            yield (
+                f"That memory is for sequences of {needed:,} tokens. To use shorter ones, and skip the answers that do not "
+                f"fit into them, add --set inner.sequence_tokens={length}"
+            )
+            return
 
 
 def _offers(drafts: Drafts, options: PeerOptions) -> Iterator[str]:

@@ -136,7 +136,8 @@ class LocalRun:
     def _on_drafts(self, drafts: Drafts) -> None:
         if self._peer is not None:
             check_memory(drafts, options=replace(self._peer, is_organisers_own=True))
-            self._node = self._waiting_node(device=self._peer.device)  # only now, because it takes memory
+            # It starts only now, because it takes memory.
+            self._node = self._node or self._waiting_node(device=self._peer.device)
 
     def say(self, *lines: str) -> None:
         """Print lines without wrapping them, so that invitation links and commands can be copied."""

@@ -191,7 +191,9 @@ def _candidates(columns: list[str], records: list[dict[str, Any]], reading: Read
         words = _words(column)
         has_text = any(value and isinstance(value, str) for value in values)
         is_rating = words[-1] in LABEL_KEYS - _ANSWER_WORDS and not has_text
-        is_list = _stems(column) & {"answer", "choice", "option"} and any(record.get(column) for record in records)
+        is_list = _stems(column) & {*_ANSWER_WORDS, "choice", "option"} and any(
+            record.get(column) for record in records
+        )
         is_empty = set(values) == {""} and not is_list
         if _has_messages(column, records) or not (is_rating or is_empty or _is_metadata(column, reading)):
             candidates.append(column)

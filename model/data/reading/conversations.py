@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from model.data.documents import REASONING_KEYS, Conversation, SourcePlace
+from model.data.reading.content import as_list, content_text, has_parts, json_text
 from model.data.reading.labels import Labels, has_partial_weight
 from model.data.reading.messages import (
     as_message_list,
@@ -21,6 +22,7 @@ from model.data.reading.messages import (
     to_tools,
     unread_fields,
 )
+from model.data.reading.options import ClassName
 from model.data.reading.preferences import PREFERENCE_COLUMNS, preference_columns, prompt_and_chosen
 from model.data.reading.report import ReadReport, UnusableRecordError, quote_name
 
@@ -31,6 +33,7 @@ _LOOSE_PAIRS = (("question", "answer"), ("question", "response"), ("query", "res
 CONVERSATION_COLUMNS = frozenset(
     {*_LIST_COLUMNS, *PREFERENCE_COLUMNS, *(question for question, _ in _PAIRS + _LOOSE_PAIRS)}
 )
+PAIR_COLUMNS = frozenset(column for pair in _PAIRS + _LOOSE_PAIRS for column in pair)
 MEDIA_COLUMNS = frozenset({"image", "images", "audio", "audios", "video", "videos"})
 _SIDE_COLUMNS = frozenset({"system", "system_prompt", "tools", "functions"})
 ADDED_TO_QUESTION = "input", "context", "choices", "options"
@@ -142,24 +145,54 @@ def _context_and_turns(record: dict[str, Any], columns: tuple[str, ...]) -> tupl
         prompt, turns = prompt_and_chosen(record, columns)
     else:
         prompt = as_message_list(record[columns[0]]) or columns[0]
-        turns = as_message_list(record[columns[1]]) or [_answer(record, record[columns[1]])]
+        _check_is_one_record(*(record[column] for column in columns))
+        turns = _answer_turns(record, record[columns[1]])
     return ([], _history(record) + _question(record, prompt) + turns) if isinstance(prompt, str) else (prompt, turns)
 
 
-def _answer(record: dict[str, Any], content: Any) -> dict[str, Any]:
-    if isinstance(content, str) and content.startswith(("{'", "[{'")) and "'answer_start'" in content:
-        content = from_cell(content)  # SQuAD as CSV; any other text may be the very answer that is wanted
-    if isinstance(content, dict) and isinstance(content.get("text"), list):  # as in SQuAD
-        content = content["text"]
-    if isinstance(content, dict) and "0" in content:
+def _check_is_one_record(question: Any, answer: Any) -> None:
+    if isinstance(question, dict) and isinstance(answer, dict) and "0" in question and "0" in answer:
         raise UnusableRecordError(
             'the file has whole columns instead of records; in pandas, save it with orient="records"'
         )
-    if isinstance(content, list) and not any(isinstance(part, dict) and "type" in part for part in content):
-        if len({to_message({"role": "user", "content": part})["content"] for part in content}) > 1:
+
+
+def _answer_turns(record: dict[str, Any], value: Any) -> list[Any]:
+    """The messages in the column of an answer. Any other object or list there is the answer, as JSON."""
+    if messages := as_message_list(value) or (is_message_list([value]) and [value]):
+        return list(messages)
+    if _lacks_label(value):
+        raise UnusableRecordError("it has no label, which datasets marks with -1; to train on it, give it one")
+    if (texts := _squad_texts(value)) is not None:
+        if len(set(texts)) > 1:
             raise UnusableRecordError("the answer is a list of several texts; give one answer in each record")
-        content = content[:1]
-    return {"role": "assistant", "content": content, "reasoning_content": reasoning_of(record)}
+        value = "".join(texts[:1])
+    elif isinstance(value, dict) or (isinstance(value, list) and not has_parts(value, needs_type=True)):
+        value = json_text(value)
+    steps = (
+        json_text(found) for key in REASONING_KEYS if (found := record.get(key)) and isinstance(found, list | dict)
+    )
+    return [{"role": "assistant", "content": value, "reasoning_content": reasoning_of(record) or next(steps, "")}]
+
+
+def _lacks_label(value: Any) -> bool:
+    if isinstance(value, list | dict):
+        return any(map(_lacks_label, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, ClassName) and not value
+
+
+def _squad_texts(value: Any) -> list[str] | None:
+    """The alternative answers in SQuAD's format, which has each with its place in the passage; None for other values."""
+    if isinstance(value, str) and value.startswith(("{'", "[{'")) and "'answer_start'" in value:
+        value = from_cell(value)  # SQuAD as CSV; any other text may be the very answer that is wanted
+    spans = as_list(value)
+    if not spans or not all(isinstance(span, dict) and _is_squad_span(span) for span in spans):
+        return None
+    return [content_text(text, role="assistant") for span in spans for text in as_list(span["text"])]
+
+
+def _is_squad_span(span: dict[str, Any]) -> bool:
+    return "answer_start" in span and [key for key in span if not str(key).startswith("answer_")] == ["text"]
 
 
 def _is_trained(
@@ -208,17 +241,18 @@ def _prompt_text(value: Any) -> str:
     """A list gives a line for each item, and an object one for each field. Choices keep their labels, as in "A: red"."""
     if isinstance(value, str):
         return value
-    if isinstance(value, dict) and "type" not in value:
-        labels, texts = value.get("label"), value.get("text")
-        if isinstance(labels, list) and isinstance(texts, list) and len(labels) == len(texts):
-            value = dict(zip(map(str, labels), texts, strict=True))
-        elif value.keys() == {"label", "text"}:
-            value = {str(labels): texts}
+    if isinstance(value, dict) and not has_parts(value, needs_type=True):
+        if value.keys() == {"label", "text"}:
+            labels = value["label"]
+            texts = value["text"]
+            is_paired = isinstance(labels, list) and isinstance(texts, list) and len(labels) == len(texts)
+            pairs = zip(labels, texts, strict=True) if is_paired else [(labels, texts)]
+            return "\n".join(f"{label}: {_prompt_text(text)}" for label, text in pairs)
         lines = (f"{key}: {_prompt_text(item)}" for key, item in value.items() if item is not None)
-        return _prompt_text(texts) if value.keys() == {"text"} else "\n".join(lines)
-    if isinstance(value, list) and not any(isinstance(item, dict) and "type" in item for item in value):
+        return _prompt_text(value["text"]) if value.keys() == {"text"} else "\n".join(lines)
+    if isinstance(value, list) and not has_parts(value, needs_type=True):
         return "\n".join(_prompt_text(item) for item in value if item is not None)
-    return str(to_message({"role": "user", "content": value})["content"])
+    return content_text(value, role="user")
 
 
 def _history(record: dict[str, Any]) -> list[Any]:

@@ -10,10 +10,23 @@ from contextlib import suppress
 from typing import Any
 
 from model.data.documents import REASONING_KEYS
+from model.data.reading.content import (
+    CALL_PARTS,
+    CONTENT_KEYS,
+    REASONING_PARTS,
+    REASONING_TEXT_KEYS,
+    TEXT_PARTS,
+    as_list,
+    content_text,
+    first_of,
+    has_parts,
+    joined_parts,
+    part_text,
+    part_type,
+)
 from model.data.reading.report import UnusableRecordError, quote_name
 
 ROLE_KEYS = ("role", "from")
-_CONTENT_KEYS = ("content", "value", "text")
 _ROLES = {
     **dict.fromkeys(("system", "developer"), "system"),
     **dict.fromkeys(("user", "human", "prompter"), "user"),
@@ -21,11 +34,7 @@ _ROLES = {
     **dict.fromkeys(("tool", "observation", "function", "function_response", "tool_response", "ipython"), "tool"),
 }
 _KEPT_KEYS = ("name", "tool_call_id")
-_READ_KEYS = frozenset({*ROLE_KEYS, *_CONTENT_KEYS, *_KEPT_KEYS, "tool_calls", "function_call"})
-_TEXT_PARTS = ("text", "input_text", "output_text")
-_REASONING_PARTS = (*REASONING_KEYS, "reasoning_text", "think")
-_CALL_PARTS = ("tool_call", "tool_use", "function_call")
-_REASONING_TEXT_KEYS = (*_CONTENT_KEYS, *_REASONING_PARTS, "summary")
+_READ_KEYS = frozenset({*ROLE_KEYS, *CONTENT_KEYS, *_KEPT_KEYS, "tool_calls", "function_call"})
 _NUMPY_SYNTAX = re.compile(r"""('(?:[^'\\]|\\.)*+'|"(?:[^"\\]|\\.)*+")(\s+(?=['"]))?|array(?=\()|,\s*dtype=[^)]*+""")
 """A string and the space that numpy writes instead of a comma, or the words in `array([…], dtype=object)`."""
 _MAX_CELL_CHARS = 20_000
@@ -75,8 +84,16 @@ def from_cell(value: Any) -> Any:
 
 
 def is_message_list(value: Any) -> bool:
-    """Whether a value looks like a list of messages."""
-    return isinstance(value, list) and any(isinstance(item, dict) and item.keys() & ROLE_KEYS for item in value[:1])
+    """Whether a value looks like a list of messages, unlike `[{"name": "Ann", "role": "user"}]` or `[{"from": "Rome"}]`."""
+    return isinstance(value, list) and any(map(_is_message, value[:2]))
+
+
+def _is_message(item: Any) -> bool:
+    if not isinstance(item, dict) or not isinstance(role := first_of(item, ROLE_KEYS), str):
+        return False
+    if role.strip().lower() in _ROLES:
+        return not item.keys().isdisjoint((*CONTENT_KEYS, "tool_calls", "function_call"))
+    return item.keys() in ({"role", "content"}, {"from", "value"}) and isinstance(first_of(item, CONTENT_KEYS), str)
 
 
 def as_message_list(value: Any) -> list[Any] | None:
@@ -91,7 +108,7 @@ def as_message_list(value: Any) -> list[Any] | None:
 
 def to_message(turn: Any) -> dict[str, Any]:
     """A message with a standard role and a string as its content."""
-    given_role = _first(turn, ROLE_KEYS) if isinstance(turn, dict) else None
+    given_role = first_of(turn, ROLE_KEYS) if isinstance(turn, dict) else None
     if not isinstance(given_role, str):
         raise UnusableRecordError("a message has no role")
     if len(turn) == 2 and given_role in _ROLES.values() and isinstance(turn.get("content"), str):
@@ -99,21 +116,21 @@ def to_message(turn: Any) -> dict[str, Any]:
     kind = given_role.strip().lower()
     if kind not in _ROLES:
         raise UnusableRecordError(f"unknown role {quote_name(given_role)}; use system, user, assistant or tool")
-    content = _first(turn, _CONTENT_KEYS)
+    content = first_of(turn, CONTENT_KEYS)
     calls = turn.get("tool_calls") or turn.get("function_call")
     if kind in ("function_call", "tool_call") and not calls:
         calls = content
         content = None
-    calls = _as_list(from_json(calls, "a tool call")) if calls else []
+    calls = as_list(from_json(calls, "a tool call")) if calls else []
     if content is None and not calls:
-        raise UnusableRecordError("a message has no content")
+        raise UnusableRecordError("a message has no content; fill it in, or remove the record")
     reasonings = [reasoning_of(turn)]
-    if _ROLES[kind] == "assistant" and isinstance(content, list | dict):
-        parts = _as_list(content)
-        reasonings += [_reasoning_text(part) for part in parts if _type(part) in _REASONING_PARTS]
-        calls = calls or [_call_in(part) for part in parts if _type(part) in _CALL_PARTS]  # the field repeats them
-        content = [part for part in parts if _type(part) not in (*_REASONING_PARTS, *_CALL_PARTS)]
-    message: dict[str, Any] = {"role": _ROLES[kind], "content": _text(content, is_result=_ROLES[kind] == "tool")}
+    if _ROLES[kind] == "assistant" and has_parts(content):
+        parts = as_list(content)
+        reasonings += [_reasoning_text(part) for part in parts if part_type(part) in REASONING_PARTS]
+        calls = calls or [_call_in(part) for part in parts if part_type(part) in CALL_PARTS]  # the field repeats them
+        content = joined_parts([part for part in parts if part_type(part) not in (*REASONING_PARTS, *CALL_PARTS)])
+    message: dict[str, Any] = {"role": _ROLES[kind], "content": content_text(content, role=_ROLES[kind])}
     if calls:
         message["tool_calls"] = [_tool_call(call) for call in calls]
     if reasoning := "\n\n".join(dict.fromkeys(filter(str.strip, reasonings))):  # a field may repeat a part
@@ -126,30 +143,28 @@ def reasoning_of(fields: dict[str, Any]) -> str:
     return next((value for key in REASONING_KEYS if isinstance(value := fields.get(key), str) and value.strip()), "")
 
 
-def _type(part: Any) -> Any:
-    return part.get("type") if isinstance(part, dict) else None
-
-
 def _call_in(part: dict[str, Any]) -> Any:
-    return from_json(_first(part, _CONTENT_KEYS) or part, "a tool call")
+    return from_json(first_of(part, CONTENT_KEYS) or part, "a tool call")
 
 
 def _reasoning_text(value: Any) -> str:
     """The text of a reasoning part. Some formats nest a list of text parts in it."""
     if isinstance(value, dict):
-        return _reasoning_text(next((value[key] for key in _REASONING_TEXT_KEYS if value.get(key)), ""))
-    return "\n\n".join(map(_reasoning_text, value)) if isinstance(value, list) else _part_text(value)
+        return _reasoning_text(next((value[key] for key in REASONING_TEXT_KEYS if value.get(key)), ""))
+    return "\n\n".join(map(_reasoning_text, value)) if isinstance(value, list) else part_text(value)
 
 
 def unread_fields(turn: dict[str, Any]) -> dict[str, Any]:
     """The fields of a message that are not empty, and that `to_message` does not read. Those of its parts have names
     like `content.weight`."""
     fields = {key: value for key, value in turn.items() if key not in _READ_KEYS}
-    if not fields and isinstance(turn.get("content"), str):
-        return fields
-    for part in _as_list(_first(turn, _CONTENT_KEYS)):
-        if _type(part) in (*_TEXT_PARTS, *_REASONING_PARTS):
-            read = _REASONING_TEXT_KEYS if _type(part) in _REASONING_PARTS else _CONTENT_KEYS
+    content = first_of(turn, CONTENT_KEYS)
+    if len(turn) == 2 and isinstance(content, str):
+        return {}
+    fields |= {key: turn[key] for key in CONTENT_KEYS if turn.get(key, content) != content}
+    for part in as_list(content) if has_parts(content) else ():
+        if part_type(part) in (*TEXT_PARTS, *REASONING_PARTS):
+            read = REASONING_TEXT_KEYS if part_type(part) in REASONING_PARTS else CONTENT_KEYS
             fields |= {f"content.{key}": value for key, value in part.items() if key not in ("type", *read)}
     return {key: value for key, value in fields.items() if value not in (None, "", [], {}, reasoning_of(turn))}
 
@@ -166,7 +181,7 @@ def to_tools(value: Any) -> list[dict[str, Any]] | None:
     if not value:
         return None
     listed = from_json(without_nulls(value, kept=("default",)), "the tools")
-    tools = [from_json(tool, "the tools") for tool in _as_list(listed or [])]
+    tools = [from_json(tool, "the tools") for tool in as_list(listed or [])]
     if not all(isinstance(tool, dict) for tool in tools):
         raise UnusableRecordError("the tools are not a list of objects")
     return [_tool(tool) for tool in tools] or None
@@ -186,34 +201,13 @@ def _tool_call(call: Any) -> dict[str, Any]:
     function = call.get("function", call) if isinstance(call, dict) else None
     if not isinstance(function, dict) or not isinstance(function.get("name"), str):
         raise UnusableRecordError("a tool call has no name")
-    arguments = without_nulls(_first(function, ("arguments", "parameters", "input", "args")) or {})
+    arguments = without_nulls(first_of(function, ("arguments", "parameters", "input", "args")) or {})
     for _ in range(2):  # some datasets have encoded them twice
         arguments = from_json(arguments, "the arguments of a tool call")
     if not isinstance(arguments, dict):
         raise UnusableRecordError("the arguments of a tool call are not an object")
     identifier = {"id": call["id"]} if call.get("id") else {}
     return identifier | {"type": "function", "function": {"name": function["name"], "arguments": arguments}}
-
-
-def _text(content: Any, *, is_result: bool) -> str:
-    if content is None or isinstance(content, str):
-        return content or ""
-    parts = _as_list(content)
-    has_parts = any(_type(part) in (*_TEXT_PARTS, "image", "image_url") for part in parts)
-    if isinstance(content, int | float) or (is_result and not has_parts):
-        return json.dumps(content, ensure_ascii=False, default=str)
-    # Parts with a type are pieces of one text. Other items are entries of a list, such as choices.
-    return ("" if any(map(_type, parts)) else "\n").join(map(_part_text, parts))
-
-
-def _part_text(part: Any) -> str:
-    kind = part.get("type", "text") if isinstance(part, dict) else "text"
-    if kind not in _TEXT_PARTS:
-        raise UnusableRecordError(f"a message has a part of type {quote_name(kind)}; only text can be trained on")
-    text = _first(part, _CONTENT_KEYS) if isinstance(part, dict) else part
-    if not isinstance(text, str):
-        raise UnusableRecordError("the content of a message is not text")
-    return text
 
 
 def without_nulls(value: Any, *, kept: tuple[str, ...] = ()) -> Any:
@@ -227,14 +221,3 @@ def without_nulls(value: Any, *, kept: tuple[str, ...] = ()) -> Any:
     if isinstance(value, list) and value and not isinstance(value[0], int | float):
         return [without_nulls(item, kept=kept) for item in value]
     return value
-
-
-def _first(fields: dict[str, Any], keys: tuple[str, ...]) -> Any:
-    for key in keys:
-        if (value := fields.get(key)) is not None:
-            return value
-    return None
-
-
-def _as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]

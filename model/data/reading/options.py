@@ -26,6 +26,10 @@ class FormattedCell(str):
         return cell
 
 
+class ClassName(FormattedCell):
+    """The name of a class label, whose `value` is its index. The name is empty if the row has no label."""
+
+
 def comparable(value: Any) -> float | str:
     """A number or lower-case text, because CSV files have only strings. Booleans are 1 and 0, and a missing value is ""."""
     value = value.value if isinstance(value, FormattedCell) else value
@@ -74,7 +78,10 @@ class Condition:
         if (found := self.value_in(*parts)) == "":
             return "" if self.is_optional else f"it has no {column} for --where; to keep it, put ? after that name"
         if self.relation not in _ORDERINGS:
-            holds = (found == self.value) != (self.relation == "!=")
+            cells = (part[key] for part in parts for key in part if key.lower() == self.column)
+            names = [str(cell) for cell in cells if isinstance(cell, ClassName)]
+            by_name = isinstance(self.value, str) and self.value in map(comparable, names)
+            holds = (found == self.value or by_name) != (self.relation == "!=")
         elif isinstance(found, str):
             return f"its {column} is not a number, which --where needs"
         else:
@@ -90,12 +97,15 @@ class ReadOptions:
         prompt_columns: their values are joined to give the user's message.
         answer_column: has the answers. Without `prompt_columns`, it has plain texts or whole conversations.
         keep_secrets: do not redact keys and credentials (secrets.py).
+        detects_tables: false only for a stored run that has begun without this. A file without the suffix of a table is
+            then plain text, unless it is a .txt file with tabs, and is in UTF-16 or has the named columns.
     """
 
     prompt_columns: tuple[str, ...] = ()
     answer_column: str = ""
     where: tuple[Condition, ...] = ()
     keep_secrets: bool = False
+    detects_tables: bool = True
 
     @property
     def named_columns(self) -> set[str]:

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import IO, Any
 
+from model.data.reading.arrow_values import ArrowValues
 from model.data.reading.columns import Row
-from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS
-from model.data.reading.messages import without_nulls
+from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS, PAIR_COLUMNS
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
 from protocol.helpers.install_hints import require_package
@@ -19,11 +19,12 @@ def require_extra(package: str, purpose: str) -> None:
     require_package(package, extra="data", purpose=purpose, error=DataError)
 
 
-def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Iterator[Row]:
+def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range, named: set[str]) -> Iterator[Row]:
     """The rows of a file.
 
     Args:
         progress: `report.done_bytes` moves through this range.
+        named: the columns that the user has named, in lower case.
 
     Raises:
         UnusableFileError: the file is damaged.
@@ -37,19 +38,24 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range) -> Ite
         num_rows = table.metadata.num_rows
         num_bytes = sum(table.metadata.row_group(group).total_byte_size for group in range(table.num_row_groups))
         batch_size = max(1, min(_MAX_BATCH_ROWS, _BATCH_BYTES * num_rows // max(1, num_bytes)))
-        # Other columns hold images, sounds and dates. They are slow to convert, and cannot be the text. But a conversation
-        # with an image must be recognised.
-        columns = [column.name for column in table.schema_arrow if not _is_media_or_date(column.type)]
+        # Images, sounds and dates are slow to convert, and cannot be the text. But an answer can be a date or have one, and
+        # a conversation with an image must be recognised.
+        columns = [
+            column.name
+            for column in table.schema_arrow
+            if column.name.lower() in named | PAIR_COLUMNS or not _is_media_or_date(column.type)
+        ]
         if not CONVERSATION_COLUMNS.isdisjoint(table.schema_arrow.names):
             columns += sorted(MEDIA_COLUMNS.intersection(table.schema_arrow.names) - set(columns))
+        values = ArrowValues(table.schema_arrow)
         number = 0
         for group in range(table.num_row_groups):
             for batch in table.iter_batches(batch_size, [group], columns, use_threads=False):
                 report.done_bytes = progress.start + len(progress) * (number + len(batch)) // max(1, num_rows)
-                for row in batch.to_pylist():
+                for row in batch.to_pylist(maps_as_pydicts="strict"):
                     number += 1
-                    yield number, without_absent_fields(row)
-    except pyarrow.ArrowException, OSError, ValueError, OverflowError:
+                    yield number, values.restore(row)
+    except pyarrow.ArrowException, OSError, ValueError, KeyError, OverflowError:
         raise UnusableFileError("the parquet data is damaged or cut off; download or write it again") from None
 
 
@@ -59,8 +65,3 @@ def _is_media_or_date(kind: Any) -> bool:
     if types.is_struct(kind):
         return any(_is_media_or_date(field.type) or "binary" in str(field.type) for field in kind)
     return bool(types.is_temporal(kind))
-
-
-def without_absent_fields(row: dict[str, Any]) -> dict[str, Any]:
-    """Arrow gives all objects in a column the same fields, and fills in None. This takes those fields out again."""
-    return {column: without_nulls(value) if isinstance(value, list) else value for column, value in row.items()}

@@ -3,7 +3,7 @@
 import re
 from typing import Any
 
-from model.data.reading.messages import ROLE_KEYS, as_message_list
+from model.data.reading.messages import as_message_list, is_message_list
 from model.data.reading.report import UnusableRecordError
 
 _PAIRS = (
@@ -44,7 +44,7 @@ def prompt_and_chosen(record: dict[str, Any], columns: tuple[str, ...]) -> tuple
 
 
 def _turns(value: Any) -> list[Any]:
-    if isinstance(value, dict) and value.keys() & ROLE_KEYS:
+    if is_message_list([value]):
         return [value]
     if isinstance(value, str) and _SPEAKER.match(value):
         parts = _SPEAKER.split(value)

@@ -10,23 +10,27 @@ from pathlib import Path, PurePosixPath
 from typing import TextIO
 
 from model.data.documents import Document, SourcePlace
-from model.data.reading.columns import RECORD_COLUMNS, Row, check_filtered_columns
+from model.data.reading.columns import RECORD_COLUMNS, Row
 from model.data.reading.json_rows import JsonStream, has_one_record_per_line, json_rows, jsonl_rows
 from model.data.reading.office import DOCUMENT_SUFFIXES, OTHER_FORMATS, OfficeReader, Sheet, sheet_rows, whole_file
 from model.data.reading.options import ReadOptions
 from model.data.reading.parquet_rows import parquet_rows, require_extra
-from model.data.reading.records import read_records
+from model.data.reading.records import note_no_columns, read_records
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.streams import COMPRESSED_SUFFIXES, as_file, decompress, look_ahead
-from model.data.reading.tables import table_rows
+from model.data.reading.tables import is_table, table_rows
 from model.data.reading.text import check_encoding, decode, read_text
 
 RECORD_SUFFIXES = (".json", ".jsonl", ".ndjson", ".csv", ".tsv", ".parquet", ".xlsx")
+_TABLE_SUFFIXES = ("", ".txt", ".tab", ".psv", ".dat", ".data", ".xls", ".xlsx")
+"""In a folder, a file with another suffix is a table only if its columns have known names."""
 _HEAD_BYTES = 256 * 1024
 _JSON_LINE = re.compile(r'{"(text|messages)":')
 """How files of JSON lines usually begin, whatever their names are."""
 _JSON_RECORD = re.compile(rf'\s*\[?\s*{{(?=\s*").{{0,4000}}?"({"|".join(sorted(RECORD_COLUMNS))})"\s*:', re.DOTALL)
+_JSON_OBJECT = re.compile(r'\s*\[?\s*{\s*"')
 _WEB_PAGE = re.compile(r"\s*(<\?xml[^>]*>\s*)?<(!doctype html|html|head|body)[\s>]", re.IGNORECASE)
+_WORKBOOK = re.compile(rb"PK\x03\x04.{26}xl/(workbook\.xml|worksheets/\w+\.xml)", re.DOTALL)
 _PARQUET = b"PAR1\x15"
 
 
@@ -69,13 +73,7 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office
     start_bytes = report.done_bytes
     head_bytes, chunks = look_ahead(decompress(_count_bytes(file.chunks, report)), _HEAD_BYTES)
     head = decode(as_file([head_bytes])).read().lstrip("\ufeff")[: -1 if len(head_bytes) == _HEAD_BYTES else None]
-    suffix = _format(file, head)
-    if (
-        suffix == ".txt"
-        and (reading.answer_column or head_bytes.startswith(codecs.BOM_UTF16_LE))
-        and _has_tab_columns(head)
-    ):
-        suffix = ".tsv"  # Excel's "Unicode Text" and "Text (Tab delimited)"
+    suffix = _content_format(file, head, head_bytes, reading) or _format(file, head)
     if not head:
         return
     if suffix == ".xlsx":
@@ -83,16 +81,16 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office
         yield from _sheet_documents(file, sheets, report, reading)
         return
     if suffix in DOCUMENT_SUFFIXES:
-        check_filtered_columns(reading, records=[])
+        note_no_columns(file.name, report, reading=reading)
         text = office.text(whole_file(chunks, report, start_bytes=start_bytes), file.name, suffix=suffix)
         yield from read_text(StringIO(text), file.name, report, keep_secrets=reading.keep_secrets)
         return
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
-        rows = _parquet_rows(file, chunks, report, start_bytes)
+        rows = _parquet_rows(file, chunks, report, start_bytes=start_bytes, named=reading.named_columns)
     elif suffix in RECORD_SUFFIXES:
         rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head, reading=reading)
     else:
-        check_filtered_columns(reading, records=[])
+        note_no_columns(file.name, report, reading=reading)
         plain = _notebook_text(file.name, chunks, report) if suffix == ".ipynb" else decode(as_file(chunks))
         yield from read_text(plain, file.name, report, keep_secrets=reading.keep_secrets)
         return
@@ -133,6 +131,29 @@ def _count_bytes(chunks: Iterator[bytes], report: ReadReport) -> Iterator[bytes]
         yield chunk
 
 
+def _content_format(file: InputFile, head: str, head_bytes: bytes, reading: ReadOptions) -> str:
+    """The usual suffix of a file with records, as far as its content shows it; otherwise empty."""
+    suffix = format_suffix(file.name)
+    if suffix in (*DOCUMENT_SUFFIXES, ".ipynb") or head_bytes.startswith(_PARQUET):
+        return ""
+    if not reading.detects_tables:
+        has_tabs = [("\t" in line.strip()) for line in head.split("\n", 2)[:2]] == [True, True]
+        is_meant = reading.answer_column or head_bytes.startswith(codecs.BOM_UTF16_LE)
+        return ".tsv" if suffix == ".txt" and has_tabs and is_meant else ""
+    if head_bytes.startswith(b"PK\x03\x04"):  # other archives can contain a workbook
+        is_workbook = suffix in (*_TABLE_SUFFIXES, ".xlsm", ".csv") and _WORKBOOK.search(head_bytes)
+        return ".xlsx" if is_workbook else ""
+    named = reading.named_columns
+    if _JSON_OBJECT.match(head):
+        has_named = any(f'"{column}"' in head.lower() for column in named)
+        is_misnamed = suffix in (".csv", ".tsv") or (has_named and suffix not in RECORD_SUFFIXES)
+        return ".json" if is_misnamed else ""
+    if suffix in (".csv", ".tsv") or "\0" in head or _WEB_PAGE.match(head):
+        return ""
+    needs_known_names = not (file.is_named or suffix in _TABLE_SUFFIXES)
+    return ".csv" if is_table(head, named=named, needs_known_names=needs_known_names) else ""
+
+
 def _format(file: InputFile, head: str) -> str:
     """The usual suffix of the file's format."""
     suffix = format_suffix(file.name)
@@ -153,11 +174,6 @@ def _format(file: InputFile, head: str) -> str:
     return ".json" if (file.is_named or suffix in ("", ".txt")) and _JSON_RECORD.match(head) else suffix
 
 
-def _has_tab_columns(head: str) -> bool:
-    lines = head.splitlines()[:2]
-    return len(lines) == 2 and all("\t" in line.strip() for line in lines)
-
-
 def _text_rows(
     name: str, chunks: Iterator[bytes], report: ReadReport, *, suffix: str, head: str, reading: ReadOptions
 ) -> Iterator[Row]:
@@ -172,13 +188,15 @@ def _text_rows(
     return jsonl_rows(text, name, report)
 
 
-def _parquet_rows(file: InputFile, chunks: Iterator[bytes], report: ReadReport, start_bytes: int) -> Iterator[Row]:
+def _parquet_rows(
+    file: InputFile, chunks: Iterator[bytes], report: ReadReport, *, start_bytes: int, named: set[str]
+) -> Iterator[Row]:
     require_extra("pyarrow", f"reading {file.name!r}")
     if file.path is not None:
         with file.path.open("rb") as stored:
             if stored.read(4) == _PARQUET[:4]:
                 yield from parquet_rows(
-                    stored, report, progress=range(start_bytes, start_bytes + file.path.stat().st_size)
+                    stored, report, progress=range(start_bytes, start_bytes + file.path.stat().st_size), named=named
                 )
                 return
     # The index of a parquet file is at its end, so a download or a compressed file is stored first.
@@ -191,4 +209,4 @@ def _parquet_rows(file: InputFile, chunks: Iterator[bytes], report: ReadReport, 
             raise UnusableFileError(
                 f"no temporary copy is possible ({error.strerror}); set TMPDIR to a larger disk"
             ) from None
-        yield from parquet_rows(copy, report, progress=range(start_bytes, report.done_bytes))
+        yield from parquet_rows(copy, report, progress=range(start_bytes, report.done_bytes), named=named)

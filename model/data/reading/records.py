@@ -32,6 +32,7 @@ from model.data.reading.preferences import PREFERENCE_COLUMNS
 from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError, quote_name
 from model.data.reading.secrets import redact
 from model.data.reading.text import REPLACED, clean, cut
+from protocol.errors import DataError
 
 _NUM_SAMPLE_RECORDS = 100
 _MAX_SAMPLE_CHARS = 4 * 1024 * 1024
@@ -46,6 +47,7 @@ def read_records(
     Raises:
         UnusableFileError: see `choose_columns`, which also explains the arguments, and `check_filtered_columns`.
     """
+    report.has_columns = True
     sample = _sample(rows)
     if _has_nested_examples(sample, named := reading.named_columns):
         report.note("each example that is nested in a record is read as a record, with the fields around it", name)
@@ -84,6 +86,22 @@ def read_records(
             report.losses.records.add()
             yield from documents
     labels.note_idle_conditions()
+
+
+def note_no_columns(name: str, report: ReadReport, *, reading: ReadOptions) -> None:
+    """Call this for a file of plain text. Raises UnusableFileError if `--where` needs a column."""
+    check_filtered_columns(reading, records=[])
+    if reading.answer_column:
+        report.note(f"there is no column {quote_name(reading.answer_column)}, so the file is read as plain text", name)
+
+
+def check_columns_were_read(reports: Iterable[ReadReport], *, reading: ReadOptions) -> None:
+    """Raises DataError if the user has named columns, but all of the data is plain text."""
+    if reading.answer_column and reading.detects_tables and not any(report.has_columns for report in reports):
+        raise DataError(
+            f"the data is plain text, so it has no column {quote_name(reading.answer_column)}; if it is a table, write the "
+            "names of its columns into its first line, and otherwise leave out --prompt-column and --answer-column"
+        )
 
 
 def _check_late_columns(record: dict[str, Any], line: int, *, reading: ReadOptions) -> None:
@@ -199,7 +217,9 @@ def _document(
     if as_message_list(value):
         return to_conversation(record, (column,), place, labels=labels, report=report)
     if not isinstance(value, str):
-        raise UnusableRecordError(f"neither a conversation nor a text in the column {quote_name(column)}")
+        is_json = chosen.is_given and isinstance(value, dict | list)
+        remedy = "; to train it as an answer in JSON, add --prompt-column" * is_json
+        raise UnusableRecordError(f"neither a conversation nor a text in the column {quote_name(column)}{remedy}")
     if not value or value.isspace():
         raise UnusableRecordError("the text is empty")
     labels.check(record, answers=None)

@@ -96,6 +96,8 @@ class ReadReport:
         num_bytes: size of their text in UTF-8.
         done_bytes: progress in the input as it is stored, so before decompression.
         total_bytes: the final value of `done_bytes`. It is set before the first document, if it is known.
+        has_columns: whether a file had records, unlike plain text.
+        needed_sequence_tokens: the length with which no answer that fits the model's context would have been dropped.
     """
 
     num_files: int = 0
@@ -103,6 +105,8 @@ class ReadReport:
     num_bytes: int = 0
     done_bytes: int = 0
     total_bytes: int | None = None
+    has_columns: bool = False
+    needed_sequence_tokens: int = 0
     losses: DataLosses = field(default_factory=DataLosses, repr=False, compare=False)
     _skipped: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
     _repaired: _ReasonCounts = field(default_factory=_ReasonCounts, repr=False)
@@ -186,6 +190,13 @@ class ReadReport:
         """One line for each reason to skip a record, the most frequent first, and then for each reason to omit an answer."""
         return [*self._skipped.lines("skipped"), *self._omitted_answers.lines("left out", "answer")]
 
+    def length_lines(self) -> list[str]:
+        """Names the length that the dropped answers need, if there are any."""
+        num_tokens = self.needed_sequence_tokens
+        return [f"The answers that are too long for a sequence need a length of {num_tokens:,} tokens"] * bool(
+            num_tokens
+        )
+
     def lines(self) -> list[str]:
         """A summary, and then one line for each choice and reason. They are safe to print."""
         files = f" from {_pluralize(self.num_files, 'file')}" if self.num_files else ""
@@ -196,7 +207,15 @@ class ReadReport:
         changes = [*self._repaired.lines("repaired"), *self._changed_answers.lines("changed", "answer")]
         notes = [*self._notes.lines("in"), *self._ignored_fields.lines("in", "message")]
         secrets = [*self._secrets.lines("redacted", "secret"), *self._possible_secrets.lines("kept", "possible secret")]
-        return [summary, *notes, *changes, *secrets, *self.skipped_lines(), *self._largest_lines()]
+        return [
+            summary,
+            *notes,
+            *changes,
+            *secrets,
+            *self.skipped_lines(),
+            *self.length_lines(),
+            *self._largest_lines(),
+        ]
 
     def _largest_lines(self) -> list[str]:
         """Names the files that have much of the text, and clearly more than the average file."""

@@ -20,14 +20,15 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from model.data.documents import Document
-from model.data.reading.columns import Row, check_filtered_columns
+from model.data.reading.arrow_values import ArrowValues
+from model.data.reading.columns import Row
 from model.data.reading.folders import iter_paths
 from model.data.reading.local import folder_splits, read_local
 from model.data.reading.office import DOCUMENT_SUFFIXES
 from model.data.reading.options import DEFAULT_READING, ReadOptions
-from model.data.reading.parquet_rows import require_extra, without_absent_fields
+from model.data.reading.parquet_rows import require_extra
 from model.data.reading.readers import RECORD_SUFFIXES, format_suffix
-from model.data.reading.records import read_records
+from model.data.reading.records import note_no_columns, read_records
 from model.data.reading.report import ReadReport, UnusableFileError
 from model.data.reading.splits import SPLIT_NAMES
 from model.data.reading.streams import COMPRESSED_SUFFIXES
@@ -214,7 +215,7 @@ def read_source(
 def _documents(source: Source, report: ReadReport, reading: ReadOptions) -> Iterator[Document]:
     location = source.location
     if location == _STDLIB:
-        check_filtered_columns(reading, records=[])
+        note_no_columns(_STDLIB, report, reading=reading)
         return iter_stdlib(report)
     if _ADDRESS.match(location):
         return read_address(location, report, reading=reading)
@@ -248,8 +249,10 @@ def read_hub(name: str, report: ReadReport, *, reading: ReadOptions) -> Iterator
 
 def _rows(name: str) -> Generator[Row]:
     try:
-        for number, row in enumerate(_open(name), 1):
-            yield number, without_absent_fields(row)
+        dataset = _open(name)
+        values = ArrowValues(dataset.features.arrow_schema if dataset.features else None)
+        for number, row in enumerate(dataset, 1):
+            yield number, values.restore(row)
     except UnusableFileError:
         raise
     except Exception as error:  # `datasets` passes on the errors of its HTTP library and of every format's reader

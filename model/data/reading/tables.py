@@ -1,4 +1,4 @@
-"""Reads CSV and TSV files: finds the row with the names of the columns, and splits the rows below it.
+"""Reads CSV and TSV, under any suffix: finds the row with the names of the columns, and splits the rows below it.
 
 `csv.Sniffer` gets only that row. With the other rows, it and CleverCSV take the punctuation of prose for the delimiter.
 
@@ -18,7 +18,7 @@ from typing import TextIO
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import RECORD_COLUMNS, Row
-from model.data.reading.conversations import conversation_columns
+from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
 from model.data.reading.report import ReadReport, UnusableFileError, quote_name
 from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
 
@@ -28,6 +28,10 @@ _MAX_TITLE_LINES = 20
 _NUM_SAMPLE_ROWS = 50
 _SNIFFED_CHARS = 200
 """The sniffer's patterns are slow on long lines with many quotes."""
+_MIN_ROWS_UNDER_KNOWN_NAMES = 2 / 3
+_MIN_ROWS_UNDER_OTHER_NAMES = 0.9
+"""A text is a table only if this fraction of what follows the names has as many fields."""
+_COLUMN_NAME = re.compile(r"#|(?=.{1,40}$)[^\W\d][\w./()%#-]*+( [\w./()%#-]++){0,3}(?<!\.)|(No|Nr)\.|Unnamed: \d+")
 _JOINED_NAMES = re.compile(r'[\w "-]*+([,;|\t][\w "-]*+)+')
 _RULE = re.compile(r"[ :+|]*+-[ :+|]*+-[- :+|]*+")
 """Markdown and SQL clients draw such a line below the names."""
@@ -152,7 +156,7 @@ def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -
     tables: list[tuple[bool, _Table]] = []
     for start in starts:
         table = _Table(lines, start, default_delimiter=default_delimiter)
-        names = {" ".join(name.lower().split()): "text" for name in table.names}
+        names = {_name(name): "text" for name in table.names}
         is_known = not (RECORD_COLUMNS | named).isdisjoint(names) and (table.fits_rows or start == starts[0])
         is_wide = any(table.names[1:])
         if start > starts[0] and not (named and named <= names.keys()):
@@ -167,6 +171,60 @@ def _find_table(lines: list[Line], *, named: set[str], default_delimiter: str) -
     return max(tables, key=lambda entry: entry[0])[1]
 
 
+def is_table(head: str, *, named: set[str], needs_known_names: bool) -> bool:
+    """Whether a text that begins with `head` is a table, although its suffix does not say so.
+
+    Prose, source code and documents with a table in them also have delimiters. So the less the names of the columns
+    prove, the more of the lines must be rows.
+
+    Args:
+        named: the columns that the user has named, in lower case.
+        needs_known_names: whether the columns must be named by the user, or be those of conversations.
+    """
+    lines = list(enumerate(StringIO(head), 1))
+    cells = {_name(cell.strip("\"' \n")) for _, line in lines[:_MAX_TITLE_LINES] for cell in re.split("[\t;|,]", line)}
+    if not lines or (needs_known_names and not named and cells.isdisjoint(CONVERSATION_COLUMNS)):
+        return False
+    csv.field_size_limit(MAX_RECORD_CHARS)
+    table = _find_table(lines, named=named, default_delimiter="\t")
+    names = [_name(name) for name in table.names if name]
+    num_title_lines = sum(bool(line.strip()) for _, line in lines[: table.start])
+    has_named = bool(named) and set(map(_name, named)) <= {*names}
+    if len(names) < 2:
+        return has_named and not num_title_lines
+    if has_named and not needs_known_names:
+        return True
+    # The quotes of a TSV file may be plain characters.
+    dialects = table.dialect, replace(table.dialect, quote=None)
+    samples = [[cells for _, cells in dialect.rows(iter(lines[table.start + 1 :]))] for dialect in dialects]
+    samples = [[cells for cells in sample if cells is None or any(map(str.strip, cells))] for sample in samples]
+    fraction = max(sum(map(table.is_row, sample)) / max(len(sample), 1) for sample in samples)
+    rows = [cells for cells in samples[0] if cells and table.is_row(cells)]
+    if len(rows) < num_title_lines and table.dialect.delimiter == "|":  # a Markdown document that ends with a table
+        return False
+    if has_named or conversation_columns(dict.fromkeys(names, "[")):
+        return fraction >= _MIN_ROWS_UNDER_KNOWN_NAMES
+    is_regular = fraction >= _MIN_ROWS_UNDER_OTHER_NAMES and len(rows) > 2 * num_title_lines
+    return not needs_known_names and is_regular and _has_names(table, rows)
+
+
+def _has_names(table: _Table, rows: list[list[str]]) -> bool:
+    """Whether the first row has names, unlike a line of a poem, a numbered verse, a play or a log."""
+    names = [name for name in table.names if name]
+    if not all(map(_COLUMN_NAME.fullmatch, names)):
+        return False
+    if not RECORD_COLUMNS.isdisjoint(map(_name, names)):
+        return True
+    is_punctuation = table.dialect.is_padded and table.dialect.delimiter in ",;"
+    others = [cells for cells in rows if cells != table.names]
+    is_value = any(name and name == cell for cells in others for name, cell in zip(table.names, cells, strict=False))
+    return len(rows) > 1 and not is_punctuation and not is_value
+
+
+def _name(column: str) -> str:
+    return " ".join(column.lower().split())
+
+
 def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named: set[str]) -> Iterator[Row]:
     """The rows of a table that begins with `head`. Every line that is not read is counted.
 
@@ -178,7 +236,7 @@ def table_rows(file: TextIO, name: str, report: ReadReport, *, head: str, named:
     """
     csv.field_size_limit(MAX_RECORD_CHARS)
     sample = list(enumerate(StringIO(head), 1))
-    table = _find_table(sample, named=named, default_delimiter="\t" if ".tsv" in name.lower() else ",")
+    table = _find_table(sample, named=named, default_delimiter="," if ".csv" in name.lower() else "\t")
     if table.dialect.delimiter == "\t" and '""' not in head and not sample[table.start][1].startswith('"'):
         # Many programs do not quote the fields of a TSV file. Then `"Hi," she said` is a field, and `"Hi"` keeps its quotes.
         rows = table.dialect.rows(iter(sample[table.start :]))

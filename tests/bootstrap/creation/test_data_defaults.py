@@ -63,13 +63,13 @@ def test_conversations_of_nearly_equal_length_fit_with_little_padding(length: in
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize(("num", "is_kept"), [(60, True), (120, False)])
-def test_a_long_conversation_is_kept_unless_it_is_one_in_a_hundred(tmp_path: Path, num: int, is_kept: bool) -> None:
+@pytest.mark.parametrize("num", [60, 120])
+def test_a_long_conversation_is_kept_even_if_it_is_one_in_a_hundred(tmp_path: Path, num: int) -> None:
     records = [*pairs(num), {"prompt": "Count", "completion": " ".join(map(str, range(400)))}]
     made = prepare(tmp_path, write_records(tmp_path / "chats.jsonl", records))
-    assert ("398 399" in made.trained) == is_kept
-    assert (made.manifest.inner.sequence_tokens > 1024) == is_kept
-    assert ("longer than a sequence" in made.report) != is_kept
+    assert "398 399" in made.trained
+    assert made.manifest.inner.sequence_tokens > 1024
+    assert "skipped 0" in made.report
 
 
 def many_turns(name: str) -> dict[str, Any]:

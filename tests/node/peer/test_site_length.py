@@ -100,11 +100,11 @@ def test_public_text_has_the_same_loss_with_any_length(run: Run) -> None:
     [
         ([5, 10], 64, "skipped 0"),
         ([5, 112], 128, "sequences of 128 tokens instead of the run's 64"),
-        ([112] * 100 + [600], 128, "128 tokens; they are far longer than your other conversations"),
-        ([5, 2000], 64, "1,024 tokens; that is the model's whole context"),
+        ([112] * 100 + [600], 624, "skipped 0"),
+        ([5, 2000], 64, "longer than the model's context of 1,024 tokens"),
     ],
 )
-def test_the_length_fits_all_conversations_but_outliers(
+def test_the_length_fits_all_conversations_within_the_context(
     short_run: Run, tmp_path: Path, sizes: list[int], length: int, message: str
 ) -> None:
     data = read(short_run, chats(tmp_path, sizes))

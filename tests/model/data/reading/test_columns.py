@@ -101,8 +101,8 @@ def test_choices_are_in_the_prompt_one_per_line(tmp_path: Path, choices: Any) ->
         ({"instruction": "Which?", "input": "1", "mail": LONG, "output": "B"}, f"Which?\n\n1\n\n{LONG}"),
         ({"id": "x 1 y", "premise": LONG, "hypothesis": "It is.", "label": "B"}, f"{LONG}\n\nIt is."),
         ({"text": "Which?", "endings": ["a", "b"], "label": "B"}, "Which?\n\na\nb"),
-        ({"question": "Which?", "answers": {"text": ["B", "B"], "start": [1, 1]}}, "Which?"),
-        ({"question": "Which?", "answers": [{"text": "B", "start": 1}] * 2}, "Which?"),
+        ({"question": "Which?", "answers": {"text": ["B", "B"], "answer_start": [1, 1]}}, "Which?"),
+        ({"question": "Which?", "answers": [{"text": "B", "answer_start": 1}] * 2}, "Which?"),
     ],
 )
 def test_the_advised_command_trains_all_that_the_answer_depends_on(

@@ -123,7 +123,7 @@ def test_function_calls_of_sharegpt_become_tool_calls(tmp_path: Path) -> None:
     [
         ([{"role": "narrator", "content": "x"}, ANSWER], "unknown role 'narrator'"),
         ([USER | {"content": [{"type": "image_url", "image_url": {}}]}], "a message has a part of type 'image_url'"),
-        ([USER | {"content": {"a": 1}}], "the content of a message is not text"),
+        ([USER | {"content": [{"text": "Hi"}, {"a": 1}]}], "a part of a message is not text"),
         ([USER | {"content": None}], "a message has no content"),
         (["Hi"], "a message has no role"),
         ([], "the conversation has no messages"),
@@ -189,6 +189,7 @@ def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: d
     [
         ({"messages": [USER, ANSWER | {"plan": "I will greet"}]}, "in 1 message .*'plan' is not read; move"),
         ({"messages": [USER | {"skip": 0}, ANSWER | {"id": 7, "skip": True}]}, "in 2 messages .*'skip' is not read"),
+        ({"messages": [USER, ANSWER | {"text": "More"}]}, "'text' is not read"),
         ({"messages": [USER, ANSWER | {"loss_mask": [0, 1]}]}, "'loss_mask' is not read"),
         ({"prompt": "Hi", "response": [{"type": "text", "text": "A", "weight": 0}]}, "'content.weight' is not read"),
         ({"messages": [USER, ANSWER | {"loss_weight": 0.0}]}, "left out 1 answer .*'loss_weight'"),
@@ -197,7 +198,10 @@ def test_tool_calls_are_read_from_the_parts_of_an_answer(tmp_path: Path, part: d
         ({"messages": [USER, ANSWER | {"weight": 0.5}]}, "changed 1 answer .*weight counts as 1"),
         ({"messages": [USER, ANSWER | {"content": " "}]}, "left out 1 answer .*no text"),
         ({"question": "Hi", "answer": "Hello", "steps": "I will greet"}, "columns are not read: 'steps'"),
-        ({"prompt": "Hi", "response": ["Hello", "Go away"]}, "skipped 1 record .*several texts"),
+        (
+            {"prompt": "Hi", "response": {"text": ["Hello", "Go away"], "answer_start": [0, 9]}},
+            "skipped 1 record .*several texts",
+        ),
         ({"question": {"0": "Hi"}, "answer": {"0": "Hello"}}, "whole columns instead of records"),
         ({"question": " ", "answer": "Hello"}, "the question is empty"),
         ({"instruction": "Hi", "output": "Hello", "history": [["a"]]}, "the history is not a list of"),
