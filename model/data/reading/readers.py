@@ -148,7 +148,7 @@ def _content_format(file: InputFile, head: str, head_bytes: bytes, reading: Read
         has_named = any(f'"{column}"' in head.lower() for column in named)
         is_misnamed = suffix in (".csv", ".tsv") or (has_named and suffix not in RECORD_SUFFIXES)
         return ".json" if is_misnamed else ""
-    if suffix in (".csv", ".tsv") or "\0" in head or _WEB_PAGE.match(head):
+    if suffix in (".csv", ".tsv") or "\0" in head.partition("\n")[0] or _WEB_PAGE.match(head):
         return ""
     needs_known_names = not (file.is_named or suffix in _TABLE_SUFFIXES)
     return ".csv" if is_table(head, named=named, needs_known_names=needs_known_names) else ""

@@ -18,7 +18,7 @@ from typing import TextIO
 
 from model.data.documents import SourcePlace
 from model.data.reading.columns import RECORD_COLUMNS, Row
-from model.data.reading.conversations import CONVERSATION_COLUMNS, conversation_columns
+from model.data.reading.conversations import conversation_columns
 from model.data.reading.report import ReadReport, UnusableFileError, quote_name
 from model.data.reading.text import MAX_RECORD_CHARS, numbered_lines
 
@@ -28,6 +28,8 @@ _MAX_TITLE_LINES = 20
 _NUM_SAMPLE_ROWS = 50
 _SNIFFED_CHARS = 200
 """The sniffer's patterns are slow on long lines with many quotes."""
+_NUM_JUDGED_LINES = 500
+_MAX_HEADER_CHARS = 4096
 _MIN_ROWS_UNDER_KNOWN_NAMES = 2 / 3
 _MIN_ROWS_UNDER_OTHER_NAMES = 0.9
 """A text is a table only if this fraction of what follows the names has as many fields."""
@@ -181,9 +183,9 @@ def is_table(head: str, *, named: set[str], needs_known_names: bool) -> bool:
         named: the columns that the user has named, in lower case.
         needs_known_names: whether the columns must be named by the user, or be those of conversations.
     """
-    lines = list(enumerate(StringIO(head), 1))
-    cells = {_name(cell.strip("\"' \n")) for _, line in lines[:_MAX_TITLE_LINES] for cell in re.split("[\t;|,]", line)}
-    if not lines or (needs_known_names and not named and cells.isdisjoint(CONVERSATION_COLUMNS)):
+    lines = list(enumerate(islice(StringIO(head), _NUM_JUDGED_LINES), 1))
+    known = {*map(_name, named), *RECORD_COLUMNS}
+    if not any(_may_be_header(line, known, needs_known_names) for _, line in lines[:_MAX_TITLE_LINES]):
         return False
     csv.field_size_limit(MAX_RECORD_CHARS)
     table = _find_table(lines, named=named, default_delimiter="\t")
@@ -200,12 +202,21 @@ def is_table(head: str, *, named: set[str], needs_known_names: bool) -> bool:
     samples = [[cells for cells in sample if cells is None or any(map(str.strip, cells))] for sample in samples]
     fraction = max(sum(map(table.is_row, sample)) / max(len(sample), 1) for sample in samples)
     rows = [cells for cells in samples[0] if cells and table.is_row(cells)]
-    if len(rows) < num_title_lines and table.dialect.delimiter == "|":  # a Markdown document that ends with a table
+    is_markdown = lines[table.start][1].lstrip().startswith("|")
+    if is_markdown and len(rows) < num_title_lines:
         return False
     if has_named or conversation_columns(dict.fromkeys(names, "[")):
         return fraction >= _MIN_ROWS_UNDER_KNOWN_NAMES
     is_regular = fraction >= _MIN_ROWS_UNDER_OTHER_NAMES and len(rows) > 2 * num_title_lines
-    return not needs_known_names and is_regular and _has_names(table, rows)
+    return not (needs_known_names or is_markdown) and is_regular and _has_names(table, rows)
+
+
+def _may_be_header(line: str, known: set[str], needs_known_names: bool) -> bool:
+    """A quick test, which spares most files of a folder the search for a table."""
+    cells = [text for cell in re.split("[\t;|,]", line[:_MAX_HEADER_CHARS]) if (text := cell.strip("\"' \n"))]
+    if not known.isdisjoint(map(_name, cells)):
+        return True
+    return not needs_known_names and len(cells) > 1 and all(map(_COLUMN_NAME.fullmatch, cells))
 
 
 def _has_names(table: _Table, rows: list[list[str]]) -> bool:

@@ -46,6 +46,7 @@ def test_a_table_is_read_under_any_suffix(tmp_path: Path, name: str, delimiter: 
         "Name\tAnn\nDear Bob,\n\nthe bell has come.\nThank you.\n",
         "question, answer\nThese two words begin an essay.\nIt has no rows.\nIt ends here.\n",
         "# Help\n\n| question | answer |\n|---|---|\n| Why? | So. |\n\nThat is all.\nWrite to us.\nWe reply.\n",
+        "# Pages\n\n| page | topic |\n|---|---|\n| Install | pip |\n| Join | links |\n| Export | GGUF |\n",
         "import a,b\nx = 1\ny = 2\n",
         "text\nis the first word\nof this file\n",
     ],
