@@ -140,7 +140,8 @@ class Markers:
         headers = self._headers_in(text, role=message["role"])
         if not (headers or begins_with_token or self._without_closers(text) != text):
             return [message]
-        parts = [{"role": "system", "content": system}] * bool(system) + [*self._parts(message, text, headers)]
+        parts: list[Message] = [{"role": "system", "content": system}] if system else []
+        parts += self._parts(message, text, headers)
         for part in parts:
             self._check(part["content"])
         return parts or [{**message, "content": ""}]

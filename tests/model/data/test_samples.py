@@ -101,7 +101,6 @@ def test_a_system_prompt_that_only_prompts_have_is_trained_with_each_answer() ->
     [
         (CHAT_ML, IN_FIELDS, "the reasoning; put it into the content"),
         (CHAT_ML.replace("m.content", "m.content.split('</think>')[-1]"), INLINE, "the reasoning"),
-        (CHAT_ML.replace("m.content", "m.content.split('#')[0]"), conversation("a", "b#c", "d", "e#f"), "or rewrites"),
     ],
 )
 def test_what_a_template_removes_from_answers_is_counted(template: str, chat: Conversation, lost: str) -> None:

@@ -272,7 +272,9 @@ def test_ctrl_c_says_how_to_continue(
 def test_adapters_that_do_not_fit_get_their_own_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory_advice, "memory_problem", Mock(return_value="too large"))
     with pytest.raises(UserError, match="too large; adapters need less"):
-        memory_advice.check_memory(lambda _: Mock(inner=Mock(lora_rank=16)), options=PeerOptions())
+        memory_advice.check_memory(
+            lambda _: Mock(inner=Mock(lora_rank=16), sequence_tokens=1024), options=PeerOptions()
+        )
 
 
 def test_a_bootstrap_node_that_fails_later_is_reported(
