@@ -87,7 +87,7 @@ class Encoded(NamedTuple):
 
     @property
     def longest_tokens(self) -> int:
-        """Of its samples; 0 for plain text."""
+        """The length of its longest sample; 0 for plain text."""
         return max(self.sample_lengths, default=0)
 
     @property

@@ -83,7 +83,7 @@ class Markers:
         return inside + boundary + "".join(f"{re.escape(char)}?" for char in text[len(text.rstrip()) :])
 
     def remove(self, conversation: Conversation) -> Conversation:
-        """The same object if it has no markers. The turns inside a formatted prompt are not trained.
+        """A conversation without markers is returned as it is. The turns inside a formatted prompt are not trained.
 
         Raises:
             UnusableRecordError: a marker remains in a trained answer, or in a message that is formatted.
