@@ -1,7 +1,7 @@
 """Controls p2pd, the go-libp2p daemon that does our networking, through its control socket.
 
-If p2pd dies, it is started again within two seconds, with the same identity, port and handlers. Every DHT call, incoming
-and outgoing, is checked (protocol/libp2p/dht_checks.py).
+If p2pd dies or its sockets are deleted, it is started again within two seconds, with the same identity, port and handlers.
+Every DHT call, incoming and outgoing, is checked (protocol/libp2p/dht_checks.py).
 
 This module sends the control requests itself, because hivemind leaves the socket of each request open after the answer.
 """
@@ -98,6 +98,7 @@ class Daemon(RestartableP2P):
         self._addresses: list[str] = []
         self._tasks = BackgroundTasks()
         self._server: asyncio.Server | None = None
+        self._is_accepting = False
         self._accepted: list[asyncio.StreamWriter] = []
         """Open incoming streams. `shutdown` closes them, because a task that is cancelled before its first step runs no
         clean-up code."""
@@ -147,14 +148,9 @@ class Daemon(RestartableP2P):
         Raises:
             UserError: a port is taken, an address is wrong, or p2pd does not start.
         """
-        self._process.make_directory()
+        self._is_accepting = True
         try:
-            loop = asyncio.get_running_loop()
-            self._server = await loop.create_unix_server(
-                lambda: asyncio.StreamReaderProtocol(DirectReader(), self._accept),
-                self._process.stream_socket,
-                backlog=_BACKLOG,
-            )
+            await self._new_sockets()
             await self._begin()
             await self.host_addresses()
             listen = self._process.listen
@@ -169,23 +165,35 @@ class Daemon(RestartableP2P):
 
     async def shutdown(self) -> None:
         """End p2pd, all tasks and all sockets. A second call does nothing."""
-        server, self._server = self._server, None  # `_accept` now refuses streams
+        self._is_accepting = False
         try:
             await self._tasks.end()
             await self._lingering.wait()
         finally:
-            await self._close_all(server)
+            await self._close_all()
 
-    async def _close_all(self, server: asyncio.Server | None) -> None:
+    async def _close_all(self) -> None:
         await self._end()
         await self._lingering.close()
         for writer in self._accepted:
             abort(writer)
         self._accepted = []
+        server, self._server = self._server, None
         if server is not None:
             server.close()
             await server.wait_closed()  # this waits until all accepted streams are closed
         self._process.remove_directory()
+
+    async def _new_sockets(self) -> None:
+        """Listen for streams in a new directory. The old one may be gone, and another user may have taken its name."""
+        if self._server is not None:
+            self._server.close()
+        self._process.make_directory()
+        self._server = await asyncio.get_running_loop().create_unix_server(
+            lambda: asyncio.StreamReaderProtocol(DirectReader(), self._accept),
+            self._process.stream_socket,
+            backlog=_BACKLOG,
+        )
 
     async def _begin(self) -> None:
         await self._process.start()
@@ -215,6 +223,7 @@ class Daemon(RestartableP2P):
             delay_s = _FIRST_RESPAWN_DELAY_S
             while not self.ready.is_set():
                 try:
+                    await self._new_sockets()
                     await self._begin()
                 except (UserError, *_CONTROL_ERRORS) as error:
                     logger.error("could not start p2pd again, retrying: %s", error)
@@ -357,7 +366,7 @@ class Daemon(RestartableP2P):
 
     def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert isinstance(reader, DirectReader)
-        if self._server is None:  # we are shutting down
+        if not self._is_accepting:  # we are shutting down
             abort(writer)
             return
         self._accepted = [other for other in self._accepted if not other.is_closing()] + [writer]

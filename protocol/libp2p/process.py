@@ -1,7 +1,8 @@
 """The process of p2pd, the go-libp2p daemon that does our networking.
 
 p2pd ends when this process ends (protocol/libp2p/launch.py). Its sockets are in a new private directory in /tmp. TMPDIR is only
-the second choice: the path of a socket has a limit of about 100 bytes, and some file systems cannot hold sockets.
+the second choice: the path of a socket has a limit of about 100 bytes, and some file systems cannot hold sockets. If a program
+that cleans /tmp deletes them, p2pd is started again in a new directory.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ _GO_SETTINGS = {"GOMEMLIMIT": "512MiB", "GOGC": "100"}
 _SMALL_GO_SETTINGS = {"GOMEMLIMIT": "64MiB", "GOGC": "25"}
 _MAX_MEMORY_BYTES = 1 << 30
 _SMALL_MAX_MEMORY_BYTES = 256 << 20
-_MEMORY_POLL_S = 1.0
+_POLL_S = 1.0
 _MAPPING_LOG = b'"msg":"NAT Mapping: '
 """go-libp2p logs this whenever the router has opened or renewed a port. p2pd has no request that tells it."""
 
@@ -93,11 +94,12 @@ class DaemonProcess:
         self._has_mapping = False
 
     def make_directory(self) -> None:
-        """Create and lock the directory, and remove those that crashed nodes have left.
+        """Create and lock a new directory. Remove the previous one, and those that crashed nodes have left.
 
         Raises:
             UserError: there is no place for it.
         """
+        self.remove_directory()
         directory = _new_directory()
         self.control_socket = directory / "control.sock"
         self.stream_socket = directory / "streams.sock"
@@ -114,14 +116,13 @@ class DaemonProcess:
         self._cleanup.close()
 
     async def start(self) -> None:
-        """Start p2pd and wait until it serves its control socket.
+        """Start p2pd after `make_directory`, and wait until it serves its control socket.
 
         Raises:
             UserError: a port is taken, an address is wrong, or p2pd does not start.
         """
         for address in self.listen:
             check_port_is_free(address)
-        self.control_socket.unlink(missing_ok=True)
         launcher = str(Path(__file__).with_name("launch.py"))
         go_settings = _SMALL_GO_SETTINGS if self._config.saves_memory else _GO_SETTINGS
         child = await asyncio.create_subprocess_exec(
@@ -191,7 +192,7 @@ class DaemonProcess:
         return [f"-{name}={value}" for name, value in options.items() if value != ""]
 
     async def wait(self) -> None:
-        """Return when p2pd has ended, or must be ended because it uses too much memory.
+        """Return when p2pd has ended, or must be ended because its sockets are gone or it uses too much memory.
 
         p2pd has no limits of its own. It buffers any number of streams, and keeps what each new peer says about itself.
         """
@@ -200,11 +201,14 @@ class DaemonProcess:
         child = self._child
         ended = self._drain  # it ends with p2pd's output
         while not ended.done():
+            if not (self.control_socket.is_socket() and self.stream_socket.is_socket()):
+                logger.warning("another program has deleted the sockets in %s", self.control_socket.parent)
+                return
             with contextlib.suppress(psutil.Error):
                 if (used_bytes := psutil.Process(child.pid).memory_info().rss) > self._max_memory_bytes():
                     logger.warning("p2pd uses %d MiB of memory; another machine may be flooding it", used_bytes >> 20)
                     return
-            await asyncio.wait([ended], timeout=_MEMORY_POLL_S)
+            await asyncio.wait([ended], timeout=_POLL_S)
 
     def _max_memory_bytes(self) -> int:
         if self._config.saves_memory:

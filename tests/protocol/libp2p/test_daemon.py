@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import os
+import shutil
 import signal
 import socket
 from pathlib import Path
@@ -75,6 +76,31 @@ async def test_a_killed_p2pd_is_restarted_with_the_same_address(tmp_path: Path) 
             await eventually(shares_records_again)
 
 
+@pytest.mark.slow
+@pytest.mark.net
+@pytest.mark.expects_warning("has deleted the sockets", "p2pd has ended")
+@pytest.mark.parametrize("deleted", ["directory", "control_socket", "stream_socket"])
+async def test_a_node_recovers_when_its_sockets_are_deleted(tmp_path: Path, deleted: str) -> None:
+    async with transport_in(tmp_path / "a") as a, transport_in(tmp_path / "b") as b:
+        known = await a.addresses()
+        old = a._process.control_socket.parent
+        if deleted == "directory":
+            shutil.rmtree(old)
+        else:
+            getattr(a._process, deleted).unlink()
+
+        async def is_back() -> bool:
+            return a.daemon.num_respawns == 1
+
+        await eventually(is_back)
+        assert await a.addresses() == known
+        await b.connect(known[0])
+        assert await answers(b, a.peer_id)
+        assert await answers(a, b.peer_id)
+    assert not old.exists()
+    assert not a._process.control_socket.parent.exists()
+
+
 @pytest.mark.expects_warning("could not start p2pd again", "p2pd has ended")
 @virtual
 async def test_the_pauses_between_attempts_to_start_p2pd_again_grow() -> None:
@@ -84,6 +110,7 @@ async def test_the_pauses_between_attempts_to_start_p2pd_again_grow() -> None:
     daemon = Daemon(
         process, traffic=Traffic(), on_stream=mock.Mock(), on_respawn=mock.AsyncMock(), before_call=mock.AsyncMock()
     )
+    daemon._new_sockets = mock.AsyncMock()  # type: ignore[method-assign]
     daemon._client = mock.Mock(_pending_calls={}, _handler_tasks={}, _read_task=asyncio.Future())
     daemon._client._write_task = daemon._client._read_task
     with contextlib.suppress(TimeoutError):
