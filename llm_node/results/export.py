@@ -102,7 +102,14 @@ def export_model(
         elif options.adapter:
             files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
             identified = AdapterBase(base, revision, base_digest(manifest), manifest.initial_state.stored_bits)
-            export_adapters(new, peft_layers(trained), base=identified, files=files, dtype=dtype)
+            export_adapters(
+                new,
+                peft_layers(trained),
+                base=identified,
+                files=files,
+                dtype=dtype,
+                is_transposed=isinstance(trained.model, WrappedModel) and bool(trained.model.transposed),
+            )
         elif isinstance(trained.model, WrappedModel):
             _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:

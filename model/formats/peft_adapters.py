@@ -59,12 +59,14 @@ def export_adapters(
     base: AdapterBase,
     files: Mapping[str, bytes],
     dtype: Dtype = "float32",
+    is_transposed: bool = False,
 ) -> None:
     """Write the adapters into an empty folder, which `peft` can load on top of the pretrained model.
 
     Args:
         layers: the modules that have a weight, by their names in that model.
         files: further files, such as those of the tokenizer.
+        is_transposed: whether the pretrained model stores its matrices as [inputs, outputs], as GPT-2 does.
 
     Raises:
         OSError: the folder cannot be written.
@@ -81,6 +83,7 @@ def export_adapters(
         "task_type": "CAUSAL_LM",
         "r": rank,
         "lora_alpha": SCALE * rank,
+        "fan_in_fan_out": is_transposed,
         "target_modules": [*adapters],  # whole names, since a vision part may have layers of the same last name
     }
     for name, rows in _token_rows(layers).items():

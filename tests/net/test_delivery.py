@@ -2,7 +2,6 @@
 
 import itertools
 import signal
-import warnings
 from pathlib import Path
 
 import pytest
@@ -69,7 +68,5 @@ def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_pa
     ],
 )
 def test_a_family_reaches_the_programs_of_its_users(case: str, tmp_path: Path) -> None:
-    if case == "gpt2":  # peft sets this by itself; pytest restores the filters after each test
-        warnings.filterwarnings("ignore", "fan_in_fan_out")
     result = check_family(case, folder=tmp_path)
     assert not result["problems"], result

@@ -26,8 +26,6 @@ from tests.llm_node.results.exports import checked, started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.reference_models import DATA
 
-pytestmark = pytest.mark.filterwarnings("ignore:fan_in_fan_out")
-
 PROMPT = list(range(40, 60))
 DISK_FULL = OSError(errno.ENOSPC, "No space left on device")
 

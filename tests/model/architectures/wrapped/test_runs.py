@@ -69,7 +69,6 @@ async def test_two_peers_lower_the_loss_and_the_export_has_their_logits(tmp_path
 
 
 @pytest.mark.slow
-@pytest.mark.filterwarnings("ignore:fan_in_fan_out")
 @pytest.mark.parametrize("family", ["qwen3_5", "qwen3_vl", "gemma3", "qwen3_moe", "gpt2"])
 @virtual
 async def test_adapters_give_the_same_logits_in_peft_and_merged(tmp_path: Path, family: str) -> None:
