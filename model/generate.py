@@ -1,5 +1,6 @@
 """Samples text from a model, one token at a time."""
 
+import functools
 import math
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -10,6 +11,7 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from model.architectures.language_model import LanguageModel
+from model.architectures.layers.precision import matmul_dtype
 from model.architectures.transformer import BatchToken, Transformer
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
@@ -18,6 +20,11 @@ _PREFILL_TOKENS = 128
 """The prompts of a batch are read in chunks of this size, so that long ones cannot overrun a deadline by much."""
 _SPARE_FACTOR = 4
 """A `PromptCache` leaves room for later turns. RAM is used only for the part that has been written."""
+_MIN_TEMPERATURE = 1e-6
+"""Below this, decoding is greedy. Dividing by it could give infinity."""
+_TIE_EPSILONS = 16
+"""Two logits are nearly tied if they differ by less than this many machine epsilons of the largest logit. For a logit of 20,
+that is 2.5 in bf16 and 0.3 in fp16."""
 
 
 @dataclass
@@ -82,18 +89,15 @@ def generate(
     if temperature < 0 or not 0 < top_p <= 1:
         raise DataError("temperature must be at least 0, and top_p above 0 and at most 1")
     can_resume = model.device.type == "cpu" and (isinstance(model, Transformer) or model.findings.takes_tree)
-    source = torch.Generator().manual_seed(seed)
-    return _continue(
-        model, list(prompt_tokens), max_tokens, (temperature, top_p), source, cache if can_resume else None
-    )
+    choose = functools.partial(_sample, sampling=(temperature, top_p), source=torch.Generator().manual_seed(seed))
+    return _continue(model, list(prompt_tokens), max_tokens, choose, cache if can_resume else None)
 
 
 def _continue(
     model: LanguageModel,
     text: list[int],
     max_tokens: int,
-    sampling: tuple[float, float],
-    source: torch.Generator,
+    choose: Callable[[Tensor], int],
     cache: PromptCache | None = None,
 ) -> Iterator[int]:
     context = model.config.max_sequence_tokens
@@ -111,7 +115,7 @@ def _continue(
         logits = known.read(text[len(known.tokens) :])
         known.tokens = [*text]
         cache.known = known
-        text.append(_sample(logits, sampling, source))
+        text.append(choose(logits))
         yield text[-1]
 
 
@@ -129,12 +133,18 @@ def generate_batch(
     are continued in one pass. Texts that outgrow the context, and the few wrapped models that cannot ignore padding,
     take one pass for each.
 
+    Greedy decoding gives the tokens of fp32. Under autocast, rounding could decide a near tie, so a text that reaches one
+    is returned without any tokens. Generate it again in fp32.
+
     Args:
         sampling: the temperature and `top_p`.
         is_done: gets the number of a prompt and its new tokens, and says whether they are enough.
         deadline_s: no pass begins after this `time.monotonic()`.
     """
-    batch = _Texts(prompts, max_tokens=max_tokens, sampling=sampling, is_done=is_done, deadline_s=deadline_s)
+    dtype = matmul_dtype(torch.empty(0, device=model.device))
+    has_ties = dtype != torch.float32 and sampling[0] < _MIN_TEMPERATURE
+    tolerance = _TIE_EPSILONS * torch.finfo(dtype).eps if has_ties else 0.0
+    batch = _Texts(prompts, max_tokens, sampling, is_done=is_done, deadline_s=deadline_s, tie_tolerance=tolerance)
     fits_context = max(map(len, prompts), default=math.inf) + max_tokens <= model.config.max_sequence_tokens
     if fits_context and isinstance(model, Transformer):
         batch.write_packed(model)
@@ -142,7 +152,7 @@ def generate_batch(
         batch.write_padded(model)
     else:
         batch.write_one_by_one(model)
-    return batch.written
+    return [[] if text in batch.tied else tokens for text, tokens in enumerate(batch.written)]
 
 
 @dataclass
@@ -154,9 +164,12 @@ class _Texts:
     sampling: tuple[float, float]
     is_done: Callable[[int, list[int]], bool]
     deadline_s: float
+    tie_tolerance: float
+    """Relative to the largest logit; 0 if no text stops at a near tie."""
 
     def __post_init__(self) -> None:
         self.written: list[list[int]] = [[] for _ in self.prompts]
+        self.tied: set[int] = set()
         self._sources = [torch.Generator().manual_seed(0) for _ in self.prompts]
 
     def write_packed(self, model: Transformer) -> None:
@@ -184,17 +197,25 @@ class _Texts:
 
     def write_one_by_one(self, model: LanguageModel) -> None:
         for text, prompt in enumerate(self.prompts):
-            tokens = _continue(model, list(prompt), self.max_tokens, self.sampling, self._sources[text])
+            tokens = _continue(model, list(prompt), self.max_tokens, functools.partial(self._choose, text))
             while self._has_time() and self._add(text, next(tokens)):
                 pass
 
     def _add_sampled(self, text: int, logits: Tensor) -> bool:
-        return self._add(text, _sample(logits, self.sampling, self._sources[text]))
+        return self._add(text, self._choose(text, logits))
+
+    def _choose(self, text: int, logits: Tensor) -> int:
+        if self.tie_tolerance:
+            first, second = logits.topk(2).values
+            if not first - second > self.tie_tolerance * logits.abs().max():  # also for values that are not finite
+                self.tied.add(text)
+        return _sample(logits, self.sampling, self._sources[text])
 
     def _add(self, text: int, token: int) -> bool:
         """Append a token, and return whether the text goes on."""
         self.written[text].append(token)
-        return len(self.written[text]) < self.max_tokens and not self.is_done(text, self.written[text])
+        may_go_on = text not in self.tied and len(self.written[text]) < self.max_tokens
+        return may_go_on and not self.is_done(text, self.written[text])
 
     def _has_time(self) -> bool:
         return time.monotonic() < self.deadline_s
@@ -212,7 +233,7 @@ def _with_common_prefix(prompts: Sequence[Sequence[int]]) -> list[BatchToken]:
 
 def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generator) -> int:
     temperature, top_p = sampling
-    if temperature < 1e-6:  # dividing by it could give infinity
+    if temperature < _MIN_TEMPERATURE:
         return int(logits.argmax())
     probabilities = torch.softmax(logits / temperature, dim=-1)
     # Sorting the whole vocabulary is slow. These tokens add up to less than 1 − top_p, so they are outside in any case.

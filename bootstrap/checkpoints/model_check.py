@@ -1,7 +1,8 @@
 """Loads a full model from the snapshots of its stages and measures its loss, on a node that does not train.
 
 The files of the snapshots and of the frozen weights are mapped into memory instead of being read. So the model
-may be larger than the machine's memory. node/runtime/device_choice.py places it and chooses its precision.
+may be larger than the machine's memory. node/runtime/device_choice.py places it. The loss is computed in fp32, because it
+is printed, and compared with the losses that peers measure.
 """
 
 from collections.abc import Sequence
@@ -40,12 +41,12 @@ def full_model_loss(
     if manifest.kind == "custom":  # without its code, only names, shapes and finite values can be checked
         decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
         return None
-    return checked_loss(Inference(manifest, full_model(manifest, store, parts), device), tokens)
+    return checked_loss(Inference(manifest, full_model(manifest, store, parts), device, needs_fp32=True), tokens)
 
 
 def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens, device: InferenceDevice) -> float:
     """Like `full_model_loss`, before any training."""
-    return checked_loss(Inference(manifest, mapped_initial_model(manifest, store), device), tokens)
+    return checked_loss(Inference(manifest, mapped_initial_model(manifest, store), device, needs_fp32=True), tokens)
 
 
 def check_weights(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> None:

@@ -52,12 +52,14 @@ def max_asked_tokens(model: TrainedModel) -> int:
     return min(manifest.model.max_sequence_tokens, max(manifest.inner.sequence_tokens, MAX_CHOSEN_SEQUENCE_TOKENS))
 
 
-def batches(queries: Sequence[Query]) -> Iterator[list[Query]]:
-    """Consecutive queries, as many as are generated together."""
+def batches(
+    queries: Sequence[Query], limit: Callable[[Query], int] = lambda query: query.answer_tokens
+) -> Iterator[list[Query]]:
+    """Consecutive queries, as many as are generated together. `limit` gives the most new tokens for each."""
     batch: list[Query] = []
     for query in queries:
         larger = [*batch, query]
-        width = max(len(member.prompt) for member in larger) + max(member.answer_tokens for member in larger)
+        width = max(len(member.prompt) for member in larger) + max(map(limit, larger))
         if batch and (len(larger) > MAX_BATCH_SIZE or len(larger) * width > MAX_BATCH_TOKENS):
             yield batch
             larger = [query]
@@ -70,20 +72,25 @@ def ask(model: TrainedModel, prompter: Prompter, queries: Sequence[Query], *, de
     """Give each query its reply. All replies are cut off at the `time.monotonic()` `deadline_s`.
 
     The KV cache grows with the limit of tokens. So the first pass allows only `answer_tokens`. A reply that is still
-    reasoning then is generated again, with the higher limit.
+    reasoning then is generated again, with the higher limit. Each query has its own limits, so that its
+    reply does not depend on the others.
     """
 
     def is_done(query: Query, text: str) -> bool:
         answer = prompter.split(text, is_complete=False).answer
         return query.is_enough(answer) or len(model.tokenizer.encode(answer)) > query.answer_tokens
 
-    def write(batch: Sequence[Query], max_tokens: int) -> list[Query]:
+    def with_reasoning(query: Query) -> int:
+        return min(query.reasoning_tokens, max_asked_tokens(model)) + query.answer_tokens
+
+    def write(batch: Sequence[Query], limits: Sequence[int]) -> list[Query]:
         """Returns the queries that need more tokens for their reasoning."""
         texts = model.answer_all(
             [query.prompt for query in batch],
-            Sampling(max_tokens=max_tokens),
+            Sampling(max_tokens=max(limits)),
             deadline_s=deadline_s,
             is_enough=lambda row, text: is_done(batch[row], text),
+            limits=limits,
         )
         unfinished = []
         for query, text in zip(batch, texts, strict=True):
@@ -96,9 +103,6 @@ def ask(model: TrainedModel, prompter: Prompter, queries: Sequence[Query], *, de
         return unfinished
 
     for batch in batches(queries):
-        answer_tokens = max(query.answer_tokens for query in batch)
-        unfinished = write(batch, answer_tokens)
-        reasoning_tokens = min(max(query.reasoning_tokens for query in batch), max_asked_tokens(model))
-        size = max(1, MAX_BATCH_TOKENS // (reasoning_tokens + answer_tokens))
-        for first in range(0, len(unfinished), size):
-            write(unfinished[first : first + size], reasoning_tokens + answer_tokens)
+        unfinished = write(batch, [query.answer_tokens for query in batch])
+        for longer in batches(unfinished, with_reasoning):
+            write(longer, [*map(with_reasoning, longer)])

@@ -6,6 +6,7 @@ The model has the best weights in this home: its peer's own, or those that its b
 
 import functools
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from itertools import dropwhile
@@ -18,6 +19,7 @@ from llm_node.results.assemble import WhichWeights, load_weights
 from llm_node.results.best_weights import best_weights
 from model.architectures.language_model import LanguageModel
 from model.architectures.transformer import Transformer
+from model.architectures.wrapped.experts import has_experts
 from model.data.prompting import Prompter
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import PretrainedFiles
@@ -118,29 +120,43 @@ class TrainedModel:
         *,
         deadline_s: float,
         is_enough: Callable[[int, str], bool] = lambda number, text: False,
+        limits: Sequence[int] = (),
     ) -> list[str]:
         """Like `answer`, for a batch of prompts and with seed 0. An answer that is cut off ends with CUT_OFF.
+
+        Greedy answers are those of fp32: they are written in 16 bits where that is faster, and again in fp32 after a near tie.
 
         Args:
             deadline_s: all answers are cut off at this `time.monotonic()`.
             is_enough: gets the number of a prompt and its answer so far, and says whether to cut that off.
+            limits: for each prompt, a number of tokens that may be lower than that of `sampling`.
         """
+        limits = limits or [sampling.max_tokens] * len(prompts)
+        written: list[list[int]] = [[] for _ in prompts]
 
         def is_done(number: int, tokens: list[int]) -> bool:
-            return self._is_end(tokens[-1]) or is_enough(number, self.tokenizer.decode(tokens, with_special=True))
+            has_ended = self._is_end(tokens[-1]) or len(tokens) >= limits[number]
+            return has_ended or is_enough(number, self.tokenizer.decode(tokens, with_special=True))
 
-        def write(model: LanguageModel) -> list[list[int]]:
-            return generate_batch(
+        def write(model: LanguageModel) -> bool:
+            numbers = [number for number, tokens in enumerate(written) if not tokens]
+            texts = generate_batch(
                 model,
-                prompts,
+                [prompts[number] for number in numbers],
                 max_tokens=sampling.max_tokens,
                 sampling=(sampling.temperature, sampling.top_p),
-                is_done=is_done,
+                is_done=lambda row, tokens: is_done(numbers[row], tokens),
                 deadline_s=deadline_s,
             )
+            for number, tokens in zip(numbers, texts, strict=True):
+                written[number] = tokens
+            return all(written) or time.monotonic() >= deadline_s
 
+        generator = self.generator()
+        # A near tie between experts changes the logits by any amount, and they do not show it.
+        generator.needs_fp32 = not sampling.temperature and any(map(has_experts, self.model.modules()))
         width = max(map(len, prompts), default=0) + sampling.max_tokens
-        written = self.generator().run(write, num_tokens=len(prompts) * width)
+        generator.run_and_finish_in_fp32(write, num_tokens=len(prompts) * width)
         return [
             "".join(self._text(prompt, tokens, with_special=True)) + CUT_OFF * self.end_ids.isdisjoint(tokens)
             for prompt, tokens in zip(prompts, written, strict=True)

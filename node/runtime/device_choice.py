@@ -168,6 +168,20 @@ class Inference:
         (result,) = self.stream(once, num_tokens=num_tokens)
         return result
 
+    def run_and_finish_in_fp32(self, work: Callable[[LanguageModel], bool], *, num_tokens: int) -> None:
+        """Like `run`. If `work` returns False, it is called again in fp32, for what 16 bits have left undecided."""
+
+        def first(model: LanguageModel) -> Iterator[bool]:
+            is_finished = work(model)
+            if is_finished or self._precision(model.device).dtype == torch.float16:  # that copy has rounded weights
+                self._gpu_copy = None
+            yield is_finished
+
+        (is_finished,) = self.stream(first, num_tokens=num_tokens)
+        if not is_finished:
+            self.needs_fp32 = True
+            self.run(work, num_tokens=num_tokens)
+
     def stream[T](self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
         """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
 

@@ -65,6 +65,20 @@ def test_16_bits_are_used_unless_they_would_round_weights_or_a_printed_loss(gpu:
     assert trained.answer_all([[5, 6], [5, 7]], Sampling(max_tokens=2), deadline_s=float("inf"))
 
 
+@on(GpuSpec(), GpuSpec(has_bf16=False), real=False)
+@in_own_process
+def test_near_ties_are_decided_in_fp32_and_only_fp16_uploads_again(gpu: Gpu, chat_home: Home) -> None:
+    trained = load_trained(chat_home, None)
+    for matrix in frozen_matrices(trained.model):
+        matrix.data = torch.randn(matrix.shape, generator=torch.Generator().manual_seed(0)).bfloat16()
+    prompts = [[token, 6] for token in range(5, 37)]
+    expected = trained.answer_all(prompts, Sampling(max_tokens=4), deadline_s=float("inf"))
+    on_gpu = replace(trained, device=gpu.kind)
+    with equally_fast_dtypes(), mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+        assert on_gpu.answer_all(prompts, Sampling(max_tokens=4), deadline_s=float("inf")) == expected
+    assert uploads.call_count == (1 if gpu.spec.has_bf16 else 2)
+
+
 @on(GpuSpec(has_bf16=False), real=False)
 @pytest.mark.parametrize("family", ["gpt2", "qwen3_5"])
 @pytest.mark.expects_warning("much faster on a GPU")

@@ -131,3 +131,16 @@ def test_a_batch_takes_one_pass_per_token_and_reads_a_common_prefix_once() -> No
     sizes = pass_sizes(model)
     generate_batch(model, [[5, 9, 1], [5, 9, 2]], max_tokens=3, sampling=(0.0, 1.0), is_done=lambda *_: False)
     assert sizes == [4, 2, 2]
+
+
+@pytest.mark.parametrize("context", [64, 16], ids=["together", "one by one"])
+def test_greedy_decoding_in_16_bits_gives_the_tokens_of_fp32_or_none(context: int) -> None:
+    model = sensitive_model(context=context)
+    prompts = [[5, 9] * 7 + [token] for token in range(24)]
+    settings: dict[str, Any] = {"max_tokens": 2, "sampling": (0.0, 1.0), "is_done": lambda *_: False}
+    exact = generate_batch(model, prompts, **settings)
+    with torch.autocast("cpu", torch.bfloat16):
+        found = generate_batch(model, prompts, **settings)
+    assert all(exact)
+    assert 0 < found.count([]) < len(prompts)
+    assert [tokens or expected for tokens, expected in zip(found, exact, strict=True)] == exact

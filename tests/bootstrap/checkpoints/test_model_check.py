@@ -10,6 +10,7 @@ import torch
 from safetensors.torch import save
 
 from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model_loss
+from model.architectures.layers.precision import Precision
 from model.data.shards import boundary
 from node.runtime.device_choice import InferenceDevice
 from protocol.blobs.store import BlobStore
@@ -28,6 +29,16 @@ def test_the_loss_is_measured_on_an_answer_after_a_very_long_question(store: Blo
     assert full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu")) == pytest.approx(
         math.log(MANIFEST.model.vocab_size), rel=0.2
     )
+
+
+def test_the_loss_does_not_depend_on_the_fastest_precision(store: BlobStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
+    tokens = np.arange(200, dtype="<i2") % 9
+    expected = full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu"))
+    monkeypatch.setattr("node.runtime.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
+    monkeypatch.setattr("node.runtime.device_choice.frozen_matrices", lambda _: ())  # as if they had 16 bits
+    monkeypatch.setattr("node.runtime.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
+    assert full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu")) == expected
 
 
 @pytest.mark.expects_warning("too little free memory, so the CPU")

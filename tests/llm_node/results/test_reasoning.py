@@ -58,7 +58,7 @@ def reply_with(monkeypatch: pytest.MonkeyPatch, trained: TrainedModel, text: str
         return iter(reply[:max_tokens])
 
     monkeypatch.setattr("model.generate._continue", write)
-    monkeypatch.setattr("model.generate._Batch.write_packed", lambda batch, model: batch.write_one_by_one(model))
+    monkeypatch.setattr("model.generate._Texts.write_packed", lambda batch, model: batch.write_one_by_one(model))
 
 
 def test_without_reasoning_in_the_data_the_default_prompt_has_none(base: str, tmp_path: Path) -> None:
