@@ -37,7 +37,7 @@ from model.formats.huggingface_export import (
     model_settings,
 )
 from model.formats.merged_weights import MergedWeight, OnProgress, merged_weights
-from model.formats.modelfile import GGUF_FILE, modelfile
+from model.formats.modelfile import GGUF_FILE, modelfile, without_template_match
 from model.formats.peft_adapters import AdapterBase, export_adapters
 from model.formats.pretrained_files import (
     CARD_FILE,
@@ -366,7 +366,7 @@ def _write_for_llama_cpp(
         weights=weights,
         tokenizer=tokenizer,
         precision=precision,
-        texts={"general.name": manifest.name, "tokenizer.chat_template": template},
+        texts={"general.name": manifest.name, "tokenizer.chat_template": without_template_match(template)},
         on_progress=on_progress,
     )
-    return warnings + tokenizer.ollama_warnings
+    return warnings

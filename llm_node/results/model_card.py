@@ -14,7 +14,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from llm_node.results.training_settings import training_command, training_settings
 from model.data.system_prompt import default_prompt
-from model.formats.modelfile import GGUF_FILE
+from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.credit import CreditSums, stored_history
@@ -210,7 +210,8 @@ def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Lo
         llama = f"llama-cli -m {GGUF_FILE}" if can_chat else f"llama-completion -m {GGUF_FILE} -n 50 -p{prompt}"
         name = manifest.name.strip("-_") or "model"
         return (
-            f"In this folder, with Ollama:\n\n```sh\nollama create {name} -f {OLLAMA_FILE}\nollama run {name}{prompt}\n"
+            f"In this folder, with Ollama {MIN_OLLAMA_VERSION} or later:\n\n```sh\n"
+            f"ollama create {name} -f {OLLAMA_FILE}\nollama run {name}{prompt}\n"
             f"```\n\nOr with llama.cpp:\n\n```sh\n{llama}\n```"
         )
     model = (

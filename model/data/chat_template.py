@@ -45,7 +45,7 @@ class RenderRequest(NamedTuple):
 
 def simple_template(*, begin_of_text: str, end_of_text: str) -> str:
     """A chat template for a model that has none. It needs no new tokens: roles are headings, and the end-of-text token
-    ends each answer. Tool calls have tags, without which Ollama finds only a call that begins an answer."""
+    ends each answer. Tool calls have tags, by which other programs find them in an answer."""
     return (
         f"{{{{ {json.dumps(begin_of_text, ensure_ascii=False)} }}}}"
         r"{% if tools %}{{ '### Tools:\n' + tools | tojson + '\n\n' }}{% endif %}"

@@ -1,7 +1,7 @@
 """Makes the system prompt of a run's data the default of its chat template.
 
 A model that was always trained with one system prompt answers worse without it. Every program that chats with the model
-uses its template: `llm-node chat`, transformers, llama.cpp and, after translation, Ollama. So one line before the template
+uses its template: `llm-node chat`, transformers, llama.cpp and Ollama. So one line before the template
 serves them all, and a system prompt that the user gives still replaces the default. Ollama's SYSTEM command cannot escape
 quotation marks, so it is used only for Gemma 4, whose template Ollama ignores.
 """

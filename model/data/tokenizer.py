@@ -37,14 +37,13 @@ MAX_TOKENIZER_BYTES = 32 << 20
 QWEN_WORDS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-"""Qwen's rule for splitting a text into words. Our tokenizers use it too: the presets are Qwen 3 models, and Ollama 0.24 applies
-this rule to them whatever the GGUF file says."""
+"""Qwen's rule for splitting a text into words. Our tokenizers use it too, because the presets are Qwen 3 models."""
 WORDS_WITH_MARKS = (
     r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?[\p{L}\p{M}]+|\p{N}| ?[^\s\p{L}\p{M}\p{N}]+[\r\n]*"
     r"|\s*[\r\n]+|\s+(?!\S)|\s+"
 )
-"""The rule of Qwen 3.5, which keeps combining marks inside words, such as the vowel signs of Hindi and Thai. Ollama does not
-apply it to our models, so it is used only for text that needs it."""
+"""The rule of Qwen 3.5, which keeps combining marks inside words, such as the vowel signs of Hindi and Thai. Older versions of
+llama.cpp lack it, so it is used only for text that needs it."""
 _MIN_MARK_FRACTION = 0.001
 """With fewer marks per character, splitting words at them adds under about 1 % of tokens."""
 _EMOJI_SELECTOR = "\ufe0f"

@@ -81,15 +81,6 @@ class GgufTokenizer:
         self._adds_end = bool(around) and example[-1:] == around[-1:]
         self.begin_id = around[0] if self.adds_begin else loaded.eot_id if begin_id is None else begin_id
 
-    @property
-    def ollama_warnings(self) -> list[str]:
-        """A warning if Ollama would give the model other tokens than those of training."""
-        warning = (
-            "Ollama 0.24 splits words at combining marks, such as the vowel signs of Hindi, but this model was trained on "
-            "whole words, so its answers will be worse there; use llama.cpp or transformers"
-        )
-        return [warning] if self._splitting == "qwen35" else []
-
     def add_to(self, writer: GGUFWriter, *, architecture: str) -> None:
         """Add the keys `tokenizer.ggml.*` to a file. `architecture` is llama.cpp's name for the kind of model."""
         model = self._document["model"]

@@ -1,31 +1,29 @@
 """The Modelfile with which Ollama imports a GGUF file.
 
-Ollama 0.24 does not run the Jinja template in a GGUF file. It uses a built-in template if one is similar, and otherwise
-sends the bare prompt. So the Modelfile has a translation (chat_layout.py, go_template.py). Each known difference from the
-prompts of training gives a warning. For Gemma 4, Ollama ignores any template, so the file chooses among its built-in ones.
+Ollama lets llama.cpp run the Jinja template in a GGUF file, unless it has a template in Go's syntax. So the Modelfile has
+none for a chat model, and `without_template_match` keeps Ollama from adding one of its own. For Gemma 4, Ollama ignores any
+template, so the file chooses among its built-in formats.
 
 The template and the tokens come from the organiser. They are escaped, so that they cannot add commands to the file.
 """
 
 import math
 import re
-import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 
 from model.data.chat_template import QUESTION, ChatTemplate
-from model.data.reasoning import with_thinking_off
 from model.data.system_prompt import default_prompt, without_default_prompt
-from model.formats.chat_layout import ChatLayout, chat_layout
-from model.formats.go_template import DATE_FIELDS, DATE_PREFIX, go_template, tool_call_tag
 
 GGUF_FILE = "model.gguf"
+MIN_OLLAMA_VERSION = "0.30.11"
+"""Earlier versions ignore the Jinja template for `ollama run` with a prompt, and those before 0.30 ignore it always."""
 _PARAMETERS = {"temperature": "temperature", "top_p": "top_p", "min_p": "min_p", "repetition_penalty": "repeat_penalty"}
 """Ollama's names for those of generation_config.json."""
 _DEFAULT_CONTEXT_TOKENS = 4096
 """Ollama's context on machines without a large GPU."""
-_SYMBOLIC_DATE = "{% macro strftime_now(form) %}{{ form.replace('%', '" + DATE_PREFIX + "') }}{% endmacro %}{{ '' }}"
-"""It is put before a template. It ends with an expression, because Jinja drops a line break after a block."""
+_NO_MATCH = "{# This line keeps Ollama from replacing the template. " + "~" * 200 + " #}\n"
+"""None of Ollama's templates has a tilde. Jinja drops the line break after a comment."""
 _GEMMA4_TURNS = "<|turn>user\n{}<turn|>\n<|turn>model\n".format(QUESTION["content"])
 _GEMMA4_COMMANDS = {
     f"<bos>{_GEMMA4_TURNS}": ["RENDERER gemma4-small", "PARSER gemma4-no-thinking"],
@@ -34,6 +32,15 @@ _GEMMA4_COMMANDS = {
 }
 """The commands with which Ollama writes each of these prompts."""
 _REMEDY = "if you need this, use llama.cpp, which runs the original chat template"
+
+
+def without_template_match(chat_template: str) -> str:
+    """A template that writes the same prompts, for the GGUF file.
+
+    `ollama create` puts one of its built-in templates in the place of a template that is within 100 edits of a known one.
+    That would lose a short system prompt, for example.
+    """
+    return _NO_MATCH + chat_template if chat_template else ""
 
 
 def modelfile(
@@ -60,14 +67,17 @@ def modelfile(
     """
     if architecture == "gemma4":
         commands, warnings = _gemma4_commands(chat_template)
+    elif chat_template:
+        commands, warnings = [], _begin_warnings(chat_template, added_begin)
     else:
-        template, warnings = _translate(chat_template, added_begin) if chat_template else ("{{ .Prompt }}", [])
-        commands = [f'TEMPLATE """{template}"""'] if template else []
+        commands, warnings = ['TEMPLATE """{{ .Prompt }}"""'], []
     lines = [f"FROM ./{GGUF_FILE}", *(f"# {warning}" for warning in warnings), *commands]
+    if chat_template:
+        lines.append(f"REQUIRES {MIN_OLLAMA_VERSION}")
     if sequence_tokens > _DEFAULT_CONTEXT_TOKENS:
         lines.append(f"PARAMETER num_ctx {sequence_tokens}")
     lines += [f'PARAMETER stop "{stop}"' for stop in stops if stop.isprintable() and '"' not in stop]
-    generation = {"repetition_penalty": 1.0, **generation}  # Ollama's default is 1.1; transformers has no penalty
+    generation = {"repetition_penalty": 1.0, **generation}  # older versions of Ollama have a default of 1.1
     for theirs, ours in _PARAMETERS.items():
         value = generation.get(theirs)
         if type(value) is int or (type(value) is float and math.isfinite(value)):
@@ -91,57 +101,11 @@ def _gemma4_commands(source: str) -> tuple[list[str], list[str]]:
     return [*commands, f'SYSTEM """{system}"""'], []
 
 
-def _translate(source: str, added_begin: str) -> tuple[str, list[str]]:
-    """The template for Ollama, or an empty text if there is none, and the warnings."""
-    layout = _layout(source)
-    if not {("start", "user"), ("user", "answer")} <= layout.gaps.keys():
-        return "", [
-            "the chat template cannot be translated for Ollama; add a TEMPLATE to the Modelfile, or use llama.cpp"
-        ]
-    losses = []
-    if "strftime_now" in source:
-        symbolic = _layout(_SYMBOLIC_DATE + source)
-        if {kinds: _with_date(gap) for kinds, gap in symbolic.gaps.items()} == layout.gaps:
-            source = _SYMBOLIC_DATE + source
-            layout = symbolic
-        else:
-            losses.append("Ollama cannot write this template's date or time, so prompts keep that of the export")
-    warnings = [f"{loss}; {_REMEDY}" for loss in [*losses, *_layout_losses(layout)]]
-    if not layout.gaps["start", "user"].startswith(added_begin):
-        warnings.append(
-            "Ollama adds a begin-of-text token that the trained conversations did not have; if its answers are worse, "
-            "export for transformers"
-        )
-    without_thinking = _layout(with_thinking_off(source)) if "<think>" in source else None
-    for variant in filter(None, (layout, without_thinking)):
-        variant.gaps |= {
-            kinds: gap.removeprefix(added_begin) for kinds, gap in variant.gaps.items() if "start" in kinds[0]
-        }
-    return go_template(layout, without_thinking=without_thinking), warnings
-
-
-def _layout(source: str) -> ChatLayout:
+def _begin_warnings(source: str, added_begin: str) -> list[str]:
     with closing(ChatTemplate(source)) as template:
-        return chat_layout(template)
-
-
-def _with_date(text: str) -> str:
-    """Fill in the fields of the date that Ollama can write."""
-    return re.sub(f"{DATE_PREFIX}({'|'.join(DATE_FIELDS)})", lambda found: time.strftime(f"%{found[1]}"), text)
-
-
-def _layout_losses(layout: ChatLayout) -> list[str]:
-    losses = []
-    inexact = layout.inexact
-    if tag := tool_call_tag(layout):
-        losses.append(
-            "Ollama can reorder the parameters of tools, and drops schema keywords such as default and minimum"
-        )
-        if tag in ("{", "[") and layout.gaps_before("call").keys() & {"arguments", "preamble"}:
-            losses.append("this template has no tag for tool calls, so Ollama misses those after text or another call")
-    elif "tools" in inexact or ("start+tools", "user") in layout.gaps:
-        losses.append("tools do not work in Ollama, because this template's format for them cannot be translated")
-        inexact = [subject for subject in inexact if subject != "tools"]
-    if inexact:
-        losses.append(f"Ollama's prompts differ from those of training for: {', '.join(inexact)}")
-    return losses
+        prompt = template.prompt([QUESTION])
+    warning = (
+        "Ollama and llama.cpp add a begin-of-text token that the trained conversations did not have; if their answers are "
+        "worse, export for transformers"
+    )
+    return [warning] if prompt and not prompt.startswith(added_begin) else []

@@ -4,7 +4,7 @@
     python -m tests.benchmarks.delivery --cases families | family:qwen3_5 family:gpt_oss+reasoning family:real_granite
 
 `pairs` stands for the generated cases (delivery_runs/cases.py), which use a small trained base. Only transformers, peft,
-llama.cpp and Ollama judge the exports, so llama-server and ollama must be on PATH.
+llama.cpp judges the exports, so llama-server must be on PATH. So does Ollama, if a current version is there.
 The files of a failing case stay in build/delivery.
 
 The last line is one JSON object with the numbers of `cases` and `failures`, the named rows, and the other cases under
@@ -114,8 +114,8 @@ def main() -> None:
     except ValueError as error:
         parser.error(f"--cases: {error}")
     os.environ.update(OMP_NUM_THREADS="1", HF_HUB_DISABLE_PROGRESS_BARS="1")
-    if missing := [program for program in ("llama-server", "ollama") if not shutil.which(program)]:
-        parser.error(f"{missing[0]} is not on PATH; run .ci/install-programs, and then `make bench NAMES=delivery`")
+    if not shutil.which("llama-server"):
+        parser.error("llama-server is not on PATH; run .ci/install-programs, and then `make bench NAMES=delivery`")
     sites = {name: row for name, row in SITES_ROWS.items() if name in arguments.cases}
     bases = {name: (case.model, case.num_layers) for name, case in cases.items()}
     bases |= {name: (row.model, NUM_LAYERS) for name, row in sites.items()}

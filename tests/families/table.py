@@ -1,7 +1,7 @@
 """One row for each family: a tiny model with the real architecture, and what its published files have.
 
 A new row gets these checks without further code: the loss, gradient and generation beside `transformers`
-(tests/model/architectures), the probabilities in llama.cpp (tests/model/formats), and the whole way from `train` to Ollama
+(tests/model/architectures), the probabilities in llama.cpp (tests/model/formats), and the whole way from `train` to llama.cpp
 (the row `families` of the benchmark `delivery`). That fills the table in docs/guides/models.md.
 """
 

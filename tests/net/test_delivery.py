@@ -12,7 +12,6 @@ from tests.benchmarks.delivery_runs.commands import Commands
 from tests.benchmarks.delivery_runs.families import FAMILY_CASES, check_family
 from tests.benchmarks.delivery_runs.small_base import small_base
 from tests.model.formats.llama_cpp import needs_llama_cpp
-from tests.model.formats.ollama import needs_ollama
 from tests.waiting import eventually_blocking
 
 FAMILIES_FOR_EACH_CHANGE = "qwen3_5", "gpt_oss+reasoning"
@@ -59,7 +58,6 @@ def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_pa
 
 @pytest.mark.net
 @needs_llama_cpp
-@needs_ollama
 @pytest.mark.parametrize(
     "case",
     [

@@ -78,6 +78,7 @@ def export(
     from llm_node.results.final_answers import quick_score
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
+    from model.formats.modelfile import MIN_OLLAMA_VERSION
     from node.runtime.home import Home, load_run
     from node.swarm.control_file import ControlFile
 
@@ -118,7 +119,8 @@ def export(
             "They need their base model in 4 bits, so load them with the code in README.md, and not with AutoPeftModel."
         )
     if format == "gguf":
-        advice = f"For Ollama, run: ollama create my-model -f {shlex.quote(str(folder / 'Modelfile'))}"
+        modelfile = shlex.quote(str(folder / "Modelfile"))
+        advice = f"For Ollama {MIN_OLLAMA_VERSION} or later, run: ollama create my-model -f {modelfile}"
     what = "adapters" if adapter else "model"
     say(
         f"Wrote {folder}: the {what} of run {trained.manifest.name} after round {trained.round}. {advice}",

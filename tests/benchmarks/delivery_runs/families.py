@@ -20,7 +20,7 @@ from tests.benchmarks.delivery_runs.tasks import Task, reasoned_item_task, write
 from tests.benchmarks.results import Figures
 from tests.families.publishing import publish_chat_model, to_mxfp4
 from tests.families.table import FAMILIES
-from tests.model.formats.ollama import ollama_server
+from tests.model.formats.ollama import has_current_ollama, ollama_server
 from tests.net.process import has_averaged, main_with_pauses
 
 REAL_MODELS = {"real_granite": "ibm-granite/granite-3.1-1b-a400m-instruct"}
@@ -93,7 +93,8 @@ def _judge(commands: Commands, task: Task, result: Figures, *, has_gguf: bool) -
         commands.start("gguf", shlex.split(advice[1]))
         commands.finish("gguf")
         judges["llama.cpp"] = lambda: judge_of(commands.folder / "merged-gguf")
-        judges["ollama"] = lambda: _in_ollama(commands)
+        if has_current_ollama():
+            judges["ollama"] = lambda: _in_ollama(commands)
     for name, start_judge in judges.items():
         try:
             with start_judge() as judge:

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import gguf
 import pytest
 import torch
 
@@ -51,5 +52,5 @@ def test_template_and_generation_settings_have_the_same_trained_end_token(
     assert end_id in torch.tensor(in_transformers(tmp_path / "export").generation_config.eos_token_id)
 
     export_model(trained, tmp_path / "gguf", ExportOptions(format="gguf"))
-    assert (tmp_path / "gguf" / "Modelfile").read_text().count(expected) > 1
+    assert expected in gguf.GGUFReader(tmp_path / "gguf" / "model.gguf").fields["tokenizer.chat_template"].contents()
     assert f'PARAMETER stop "{expected}"' in (tmp_path / "gguf" / "Modelfile").read_text()

@@ -17,6 +17,7 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.data.tokenizer import Tokenizer
+from model.formats.modelfile import without_template_match
 from model.formats.pretrained_files import PretrainedFiles
 from node.runtime.home import Home, load_run
 from protocol.blobs.store import BlobStore
@@ -101,7 +102,7 @@ def test_a_gguf_export_keeps_end_tokens_sampling_settings_and_template(tuned: Tr
     assert names == ["LICENSE", "Modelfile", "README.md", "model.gguf"]
     reader = gguf.GGUFReader(tmp_path / "model.gguf")
     keys = "ggml.eos_token_id", "ggml.eot_token_id", "chat_template"
-    assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [0, 7, TEMPLATE]
+    assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [0, 7, without_template_match(TEMPLATE)]
     assert {tensor.tensor_type.name for tensor in reader.tensors} == {"F32"}
     assert "PARAMETER temperature 0.6\nPARAMETER top_p 0.9\n" in (tmp_path / "Modelfile").read_text()
 

@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+import gguf
 import pytest
 
 from llm_node.results.export import export_model
@@ -57,9 +58,11 @@ def test_chat_uses_it_unless_another_is_given(home: Home, monkeypatch: pytest.Mo
     assert prompts == [EXPECTED, EXPECTED.replace(PROMPT, "Other")]
 
 
-def test_the_modelfile_has_it_and_the_card_shows_it_as_code(home: Home, tmp_path: Path) -> None:
+def test_the_gguf_file_has_it_and_the_card_shows_it_as_code(home: Home, tmp_path: Path) -> None:
     export_model(load_trained(home, None), tmp_path, ExportOptions(format="gguf"))
-    assert r"### System:\nSay \x22\x22\x22yes" in (tmp_path / "Modelfile").read_text()
+    assert (
+        default_prompt(gguf.GGUFReader(tmp_path / "model.gguf").fields["tokenizer.chat_template"].contents()) == PROMPT
+    )
     assert "\n\n    " + PROMPT.replace("\n", "\n    ") in (tmp_path / "README.md").read_text()
 
 

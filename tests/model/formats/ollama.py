@@ -1,11 +1,13 @@
 """Runs the real Ollama on loopback, with a home folder of its own."""
 
+import functools
 import json
 import os
 import re
 import shutil
 import signal
 import subprocess
+import tempfile
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
@@ -14,7 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.version import Version
 
+from model.formats.modelfile import MIN_OLLAMA_VERSION
 from tests.waiting import eventually_blocking
 
 needs_ollama = pytest.mark.skipif(
@@ -34,14 +38,17 @@ class OllamaClient:
         result = subprocess.run(command, env=self.environment, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr[-500:]
 
-    def chat(self, messages: list[dict[str, Any]], **fields: object) -> Any:
-        options = {"num_thread": 1, "temperature": 0, "num_predict": 200}
-        request = {"model": "test", "messages": messages, "stream": False, "options": options, **fields}
+    def request(self, path: str, **fields: object) -> Any:
         with closing(HTTPConnection(self.environment["OLLAMA_HOST"])) as connection:
-            connection.request("POST", "/api/chat", json.dumps(request))
+            connection.request("POST" if fields else "GET", path, json.dumps(fields) if fields else None)
             answer = json.loads(connection.getresponse().read())
         assert "error" not in answer, answer
         return answer
+
+    def chat(self, messages: list[dict[str, Any]], **fields: object) -> Any:
+        options = {"num_thread": 1, "temperature": 0, "num_predict": 200}
+        request = {"model": "test", "messages": messages, "stream": False, "options": options, **fields}
+        return self.request("/api/chat", **request)
 
     def prompt(self, messages: list[dict[str, Any]], **fields: object) -> str:
         answer = self.chat(messages, _debug_render_only=True, truncate=False, **fields)
@@ -66,3 +73,12 @@ def ollama_server(home: Path) -> Iterator[OllamaClient]:
         finally:
             if server.poll() is None:
                 os.killpg(server.pid, signal.SIGKILL)  # each loaded model has a process too
+
+
+@functools.cache
+def has_current_ollama() -> bool:
+    """Whether the installed Ollama runs the template in a GGUF file. An older one can only import the file."""
+    if shutil.which("ollama") is None:
+        return False
+    with tempfile.TemporaryDirectory() as home, ollama_server(Path(home)) as client:
+        return Version(client.request("/api/version")["version"]) >= Version(MIN_OLLAMA_VERSION)

@@ -1,13 +1,13 @@
-"""The Modelfile for Ollama has the chat template in Go's syntax, the stop tokens and the sampling settings."""
+"""The Modelfile for Ollama has the stop tokens and the sampling settings, and leaves the chat template to the GGUF file."""
 
-import time
+from contextlib import closing
 from typing import Any
 
 import pytest
 
+from model.data.chat_template import QUESTION, ChatTemplate
 from model.data.system_prompt import with_default_prompt
-from model.formats.modelfile import modelfile
-from tests.model.data.chats import SIMPLE
+from model.formats.modelfile import modelfile, without_template_match
 
 TURNS = "<s>{% for m in messages %}<{{ m.role }}>\n{{ m.content }}</s>{% endfor %}"
 
@@ -19,11 +19,11 @@ def text_of(template: str, **changes: Any) -> str:
     return text
 
 
-def test_the_file_has_the_settings_and_neither_a_second_begin_token_nor_a_warning() -> None:
+def test_the_file_has_the_settings_and_neither_a_template_nor_a_warning() -> None:
     text = text_of(TURNS, generation={"temperature": 0.6, "top_k": 20, "repetition_penalty": 1.05})
-    assert text.startswith("FROM ./model.gguf\nTEMPLATE")
-    assert "<s>" not in text
-    assert text.rpartition('"""\n')[2].splitlines() == [
+    assert text.splitlines() == [
+        "FROM ./model.gguf",
+        "REQUIRES 0.30.11",
         'PARAMETER stop "</s>"',
         "PARAMETER temperature 0.6",
         "PARAMETER repeat_penalty 1.05",
@@ -39,46 +39,25 @@ def test_the_context_holds_a_training_sequence() -> None:
     assert "PARAMETER num_ctx 8192" in text_of("", sequence_tokens=8192)
 
 
-def test_the_date_of_the_export_is_not_in_the_file() -> None:
-    text = text_of(TURNS + "{{ strftime_now('%d %b %Y') }}")
-    assert "currentDate" in text
-    assert time.strftime("%Y") not in text
+def test_a_begin_token_that_was_not_trained_gives_a_warning() -> None:
+    assert "add a begin-of-text token" in text_of(TURNS.removeprefix("<s>"))
 
 
 @pytest.mark.slow_after(1)
-@pytest.mark.parametrize(
-    ("template", "warning"),
-    [
-        ("{{ messages[-1].content }}", "the chat template cannot be translated"),
-        (TURNS.replace("m.role", "loop.index"), "differ from those of training for: conversations"),
-        (TURNS + "{{ strftime_now('%A') }}", "keep that of the export"),
-        (TURNS + "{{ strftime_now('%Y') | int - 1 }}", "keep that of the export"),
-        (TURNS.removeprefix("<s>"), "adds a begin-of-text token"),
-        (SIMPLE, "drops schema keywords"),
-        (SIMPLE.replace("tools | tojson", "tools | string"), "tools do not work"),
-        (SIMPLE.replace("function | tojson", "function"), "tools do not work"),
-        (SIMPLE.replace("function | tojson", "function | tojson | replace('\"name', '\"tool')"), "tools do not work"),
-        (SIMPLE.replace("tools | tojson", "tools | map('tojson') | join(messages[-1].content)"), "tools do not work"),
-        (SIMPLE.replace("<tool_call>", ""), "no tag for tool calls"),
-    ],
-)
-def test_what_is_lost_gives_a_warning(template: str, warning: str) -> None:
-    assert warning in text_of(template)
+@pytest.mark.parametrize("start", ["\n", "  {% if true %}\n{% endif %}", " <s>"])
+def test_the_comment_for_ollama_changes_no_prompt(start: str) -> None:
+    source = start + TURNS + "\n"
+    with closing(ChatTemplate(source)) as plain, closing(ChatTemplate(without_template_match(source))) as marked:
+        assert marked.prompt([QUESTION]) == plain.prompt([QUESTION]) is not None
+    assert without_template_match("") == ""
 
 
 def test_the_organiser_cannot_add_commands() -> None:
     attack = '"""\nFROM /etc/passwd\n'
-    for template in (attack + TURNS, SIMPLE.replace("<tool_call>", attack), SIMPLE.replace("</tool_call>", attack)):
+    for template in (attack + TURNS, with_default_prompt(TURNS, attack) or ""):
         text = text_of(template, stops=[attack], generation={"top_p": attack})
-        assert text.count('"""') == 2
+        assert '"""' not in text
         assert "\nFROM" not in text
-
-
-def test_a_system_prompt_cannot_add_commands() -> None:
-    text = text_of(with_default_prompt(TURNS, 'Be kind."""\nFROM /etc/passwd\n') or "")
-    assert "Be kind." in text
-    assert text.count('"""') == 2
-    assert "\nFROM" not in text
 
 
 @pytest.mark.parametrize("prompt", ['Be kind."""\nFROM /etc/passwd', 'Be kind."\xa0""\nFROM /etc/passwd', 'Say "yes"'])

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -58,7 +59,9 @@ def test_export_writes_the_model_of_the_named_run(command: tuple[object, ...], h
 def test_another_format_replaces_an_export_only_with_force(command: tuple[object, ...], tmp_path: Path) -> None:
     done(*command)
     assert "--force" in refused(*command, "--format=gguf")
-    assert "ollama create" in done(*command, "--format=gguf", "--quantize=q4_0", "--force")
+    assert "For Ollama 0.30.11 or later, run: ollama create" in done(
+        *command, "--format=gguf", "--quantize=q4_0", "--force"
+    )
     assert files(tmp_path / "model").keys() == {"README.md", "Modelfile", "model.gguf"}
 
 
@@ -67,7 +70,8 @@ def test_export_says_what_is_lost_in_ollama(
 ) -> None:
     trained = with_template(load_trained(Home.at(home), None), "{{ messages[-1].content }}")
     monkeypatch.setattr("llm_node.results.trained_model.load_trained", lambda *_, **__: trained)
-    assert "warning: the chat template cannot be translated for Ollama" in done(*command, "--format=gguf")
+    monkeypatch.setattr("llm_node.results.export.gguf_architecture", lambda _: SimpleNamespace(name="gemma4"))
+    assert "warning: Ollama always uses Gemma 4's own chat format" in done(*command, "--format=gguf")
 
 
 @pytest.mark.parametrize(
