@@ -162,8 +162,8 @@ def test_gemma4_gets_the_built_in_renderer_that_writes_the_prompts_of_training(
 
 @needs_llama_cpp
 def test_a_trained_answer_arrives_as_text_and_tool_calls(preset: TrainedModel, tmp_path: Path) -> None:
-    functions = [{"name": name, "description": "", "parameters": {"type": "object"}} for name in ("now", "rain")]
-    functions[1]["parameters"] = {"type": "object", "properties": {"x": {"type": "integer"}}}
+    schemas = {"now": {"type": "object"}, "rain": {"type": "object", "properties": {"x": {"type": "integer"}}}}
+    functions = [{"name": name, "description": "", "parameters": schema} for name, schema in schemas.items()]
     tools = [{"type": "function", "function": function} for function in functions]
     calls = [NOW, {"function": {"name": "rain", "arguments": {"x": 1}}}]
     messages = conversation("Hi", ANSWER | {"content": "Wait.", "tool_calls": calls}).messages
