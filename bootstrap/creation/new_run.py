@@ -66,14 +66,13 @@ from model.formats.huggingface import (
     is_own_model,
     published_quantization,
     read_base_model,
-    read_chat_template,
     read_config,
     read_licence,
-    read_tokenizer,
 )
 from model.formats.model_folder import check_folder
 from model.formats.peft_adapters import AdapterFolder
 from model.formats.pretrained_files import PretrainedFiles
+from model.formats.pretrained_tokenizer import read_adapter_tokenizer, read_tokenizer
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
 from node.runtime.home import Home
@@ -184,14 +183,14 @@ def make_run(
         weights = None if request.from_scratch else folder
         draft = _draft(request, config, weights=weights)
         request.length.check(draft)
-        tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data)
+        tokenizer_json, end_of_text, chat_template = _tokenizer(draft, folder, data, model=request.model)
         has_secret_prompt = _has_secret_prompt(chat_template)
-        if adapters:  # their run may have changed it
-            chat_template = read_chat_template(adapters.path) or chat_template
+        if adapters and folder:  # their run may have had other tokens, or another template
+            check_added_tokens(adapters, Tokenizer(tokenizer_json, end_of_text=end_of_text), base=folder)
+            tokenizer_json, template = read_adapter_tokenizer(adapters.path, folder, vocab_size=draft.model.vocab_size)
+            chat_template = template or chat_template
             has_secret_prompt |= _has_secret_prompt(chat_template)
-        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text)
-        if adapters and folder:
-            check_added_tokens(adapters, tokenizer, base=folder)
+        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text, is_pretrained=folder is not None)
         if folder is None:  # little text gives a smaller vocabulary
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
             draft = _draft(request, config, weights=None)
@@ -353,11 +352,11 @@ def _expected_length(request: RunRequest, draft: Manifest, own_tokens: int) -> R
     return RunLength(tokens=math.ceil(length.epochs * own_tokens)) if length.epochs and own_tokens else length
 
 
-def _tokenizer(draft: Manifest, folder: Path | None, data: RunData) -> tuple[bytes, str, str]:
+def _tokenizer(draft: Manifest, folder: Path | None, data: RunData, *, model: str) -> tuple[bytes, str, str]:
     """tokenizer.json, the token that ends a text, and the chat template: of the pretrained model in `folder`, or new ones."""
     if folder is None:
         return train_tokenizer(data.tokenizer_sample(), draft.model.vocab_size), END_OF_TEXT, ""
-    return *read_tokenizer(folder, vocab_size=draft.model.vocab_size), read_chat_template(folder)
+    return read_tokenizer(folder, vocab_size=draft.model.vocab_size, name="" if os.path.isdir(model) else model)
 
 
 def _has_secret_prompt(chat_template: str) -> bool:
@@ -401,6 +400,7 @@ def _tokenizer_spec(encoder: Encoder, *, blob: str, has_chat: bool) -> Tokenizer
         end_of_text=encoder.tokenizer.end_of_text,
         end_of_turn=encoder.tokenizer.end_of_turn if has_chat else "",
         chat_template=encoder.chat_template if has_chat else "",
+        reads_end_of_text=encoder.tokenizer.reads_end_of_text,
     )
 
 

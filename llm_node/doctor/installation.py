@@ -23,7 +23,7 @@ _EXTRAS = {
     "status": ("libp2p",),
     "data": ("datasets", "pyarrow"),
     "documents": ("pypdfium2", "mammoth", "inscriptis", "openpyxl", "xlfmt"),
-    "tasks": ("lm_eval", "transformers", "accelerate"),
+    "tasks": ("lm_eval", "accelerate"),
     "privacy": ("opacus",),
     "tensorboard": ("tensorboardX",),
     "wandb": ("wandb",),

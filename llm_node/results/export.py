@@ -28,6 +28,7 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.reasoning import default_thinking, with_thinking_off
 from model.formats.base_files import base_digest, has_base_of
 from model.formats.chat_files import check_template, with_chat_format
+from model.formats.generation_settings import GENERATION_FILE, decodes_greedily, with_greedy_decoding
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.huggingface import OTHER_MODEL, describes_decoder
 from model.formats.huggingface_export import (
@@ -47,8 +48,9 @@ from model.formats.pretrained_files import (
     json_file,
     token_ids,
 )
+from model.formats.tokenizer_files import with_run_tokens
 from model.formats.weights import TensorType
-from model.formats.wrapped_export import auto_class, export_weights, published_layers
+from model.formats.wrapped_export import auto_class, check_config, export_weights, published_layers
 from node.runtime.home import note_export
 from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
@@ -100,7 +102,7 @@ def export_model(
                 for warning in _write_for_llama_cpp(new, trained, precision, on_progress):
                     warn(warning)
         elif options.adapter:
-            files = {name: data for name, data in _files(trained, dtype).items() if name not in MODEL_SETTINGS}
+            files = _adapter_files(trained, dtype)
             identified = AdapterBase(base, revision, base_digest(manifest), manifest.initial_state.stored_bits)
             export_adapters(
                 new,
@@ -270,20 +272,33 @@ def _base_for_adapters(trained: TrainedModel, options: ExportOptions) -> str:
     )
 
 
-def _files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
-    """The files beside the weights."""
+def _files(trained: TrainedModel, dtype: Dtype, *, has_config: bool = True) -> dict[str, bytes]:
+    """The files beside the weights. See `with_run_tokens` for `has_config`."""
     manifest = trained.manifest
+    tokenizer = trained.tokenizer
     template = manifest.tokenizer.chat_template
     if source := trained.pretrained_files:
-        if not manifest.transformers and not describes_decoder(source.settings("config.json"), manifest.decoder):
+        if isinstance(trained.model, WrappedModel):  # before `transformers` reads it beside the tokenizer
+            check_config(trained.model, whole_settings(trained, trained.model))
+        elif not describes_decoder(source.settings("config.json"), manifest.decoder):
             raise DataError(OTHER_MODEL)
-        files = kept_files(source, tokenizer=trained.tokenizer, dtype=dtype)
-        return with_chat_format(files, trained.tokenizer, template)
-    end = manifest.tokenizer.end_of_text
-    files = built_files(
-        manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
-    )
-    return with_chat_format(files, trained.tokenizer, template)
+        files = with_chat_format(kept_files(source, tokenizer=tokenizer, dtype=dtype), tokenizer, template)
+        files = with_run_tokens(files, tokenizer, vocab_size=manifest.model.vocab_size, has_config=has_config)
+    else:
+        end = manifest.tokenizer.end_of_text
+        files = built_files(
+            manifest.model, tokenizer=trained.tokenizer_json, end_of_text=end, chat_template=template, dtype=dtype
+        )
+        files = with_chat_format(files, tokenizer, template)
+    if not decodes_greedily(manifest):
+        return files
+    return with_greedy_decoding(files, end_ids=trained.end_ids, context_tokens=manifest.model.max_sequence_tokens)
+
+
+def _adapter_files(trained: TrainedModel, dtype: Dtype) -> dict[str, bytes]:
+    """The model's settings come from the base. Only greedy decoding is added, which the code in the card loads."""
+    left_out = {*MODEL_SETTINGS} - ({GENERATION_FILE} if decodes_greedily(trained.manifest) else set())
+    return {name: data for name, data in _files(trained, dtype, has_config=False).items() if name not in left_out}
 
 
 @contextlib.contextmanager
@@ -348,12 +363,13 @@ def _write_for_llama_cpp(
         template = with_thinking_off(template)
     tokenizer = _gguf_tokenizer(trained)
     settings, weights = gguf_contents(trained)
+    generation = source.settings(GENERATION_FILE) if source else {}
     text, warnings = modelfile(
         template,
         architecture=gguf_architecture(settings).name,
         added_begin=tokenizer.tokens[tokenizer.begin_id] if tokenizer.adds_begin else "",
         stops=[tokenizer.tokens[number] for number in tokenizer.end_ids],
-        generation=source.settings("generation_config.json") if source else {},
+        generation={"temperature": 0} if decodes_greedily(manifest) else generation,
         sequence_tokens=manifest.inner.sequence_tokens,
     )
     (folder / OLLAMA_FILE).write_text(text, encoding="utf-8")

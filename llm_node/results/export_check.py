@@ -1,5 +1,5 @@
 """Writes an export, reads it back from the disk, and measures its loss. Commands report only on this model.
-An export for transformers or peft is prompted with the chat template and the tokenizer in its own files.
+An export for transformers or peft is prompted as `transformers` reads it (loader_check.py).
 
 The weights stay in the mapped export, so the model may be larger than RAM. Tensors that must be converted first, such as
 quantized ones and experts, go to nameless files on the same disk.
@@ -24,14 +24,13 @@ from llm_node.results.evaluation import (
 from llm_node.results.export import export_model, gguf_contents, peft_layers, whole_settings
 from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
+from llm_node.results.loader_check import as_loaded
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.architectures.streaming import shallow_copy
 from model.architectures.transformer import Transformer
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
-from model.data.tokenizer import Tokenizer
 from model.evaluate import LossSum
-from model.formats.huggingface import read_chat_template, read_tokenizer
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
 from model.formats.modelfile import GGUF_FILE
 from model.formats.peft_adapters import AdapterFolder
@@ -122,10 +121,12 @@ def export_and_check(
     precision = options.quantize or options.dtype
     try:
         say("Measuring the written model; Ctrl-C skips this")
-        exported = read_export(trained, folder, options)
+        prompted, differences = (trained, []) if options.format == "gguf" else as_loaded(trained, folder)
+        warnings += differences
+        exported = read_export(prompted, folder, options)
         check = _measure(trained, exported, is_float32=precision == "float32", peer_loss=peer_loss)
         if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
-            append_to_card(folder, _card_section(check))
+            append_to_card(folder, _card_section(check, differences))
     except MEASURING_ERRORS as error:
         check = None
         risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
@@ -171,11 +172,12 @@ def _measure(
     )
 
 
-def _card_section(check: ExportCheck) -> str:
-    return (
+def _card_section(check: ExportCheck, warnings: Sequence[str]) -> str:
+    measured = (
         f"\n## Evaluation\n\n{check.loss_line}. That of the trained weights was {check.trained_loss:.3f}. Both are in nats "
         "per token, and were computed in float32.\n"
     )
+    return measured + "".join(f"\n**Warning:** {warning}\n" for warning in warnings)
 
 
 def _worse_warning(check: ExportCheck, precision: str) -> str:
@@ -190,16 +192,12 @@ def _worse_warning(check: ExportCheck, precision: str) -> str:
 
 
 def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> TrainedModel:
-    """The model that `export_model` has written with these arguments. Adapters get the run's frozen weights.
+    """The model with the weights that `export_model` has written with these arguments. Adapters get the run's frozen weights.
 
     Raises:
         UserError: a file is damaged.
         OSError: the disk has no room for the converted tensors.
     """
-    if options.format != "gguf" and trained.manifest.may_have_conversations:
-        tokenizer_json, end_of_text = read_tokenizer(folder, vocab_size=trained.manifest.model.vocab_size)
-        tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text, end_of_turn=trained.tokenizer.end_of_turn)
-        trained = replace(trained, tokenizer=tokenizer, exported_template=read_chat_template(folder))
     if options.adapter:
         exported = replace(trained, model=shallow_copy(trained.model))
         AdapterFolder.read(folder).load_into(peft_layers(exported))

@@ -15,6 +15,7 @@ from llm_node.results.trained_model import TrainedModel
 from llm_node.results.training_settings import training_command, training_settings
 from model.data.system_prompt import default_prompt
 from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
+from model.formats.generation_settings import decodes_greedily, sampling_arguments
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.credit import CreditSums, stored_history
@@ -31,6 +32,10 @@ _STANDINGS = {
     "Verified": "They passed their last audit, which tested a sample of their training.",
     "Other": "They were not audited, failed their last audit, or were found harmful.",
 }
+_NO_FLOAT32_IN_VLLM = "qwen3_5", "qwen3_next", "qwen4_exp", "olmo_hybrid"
+"""How the names of these families begin. vLLM's kernel for their gated delta rule refuses float32."""
+_NO_FLOAT16_IN_VLLM = "gemma2", "gemma3", "gemma3_text", "glm4"
+"""As in vllm/config/model.py."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -68,6 +73,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         "## How to use it",
         _usage(manifest, options, base=base, loading=loading),
         *_serving_advice(manifest, options, precision=precision),
+        *_decoding(trained, options),
         *_system_prompt(trained),
     ]
     return "\n\n".join(sections) + "\n"
@@ -208,6 +214,7 @@ def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Lo
     if options.format == "gguf":
         prompt = "" if can_chat else ' "Once upon a time"'
         llama = f"llama-cli -m {GGUF_FILE}" if can_chat else f"llama-completion -m {GGUF_FILE} -n 50 -p{prompt}"
+        llama += " --temp 0" * decodes_greedily(manifest)
         name = manifest.name.strip("-_") or "model"
         return (
             f"In this folder, with Ollama {MIN_OLLAMA_VERSION} or later:\n\n```sh\n"
@@ -215,7 +222,7 @@ def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Lo
             f"```\n\nOr with llama.cpp:\n\n```sh\n{llama}\n```"
         )
     model = (
-        _adapter_code(base, loading)
+        _adapter_code(base, loading, is_greedy=decodes_greedily(manifest))
         if options.adapter
         else f"model = transformers.{loading.auto_class}.from_pretrained(path)"
     )
@@ -226,6 +233,7 @@ def _usage(manifest: Manifest, options: ExportOptions, *, base: str, loading: Lo
             "inputs = tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=True, "
             'return_tensors="pt")'
         )
+    limit = "" if decodes_greedily(manifest) else ", max_new_tokens=40"
     return f"""```python
 import {"bitsandbytes, " * bool(loading.quantized_experts)}{"peft, " * options.adapter}transformers
 
@@ -233,21 +241,50 @@ path = "."  # this folder, or the model's name on the Hub
 tokenizer = transformers.AutoTokenizer.from_pretrained(path)
 {model}
 {inputs}
-print(tokenizer.decode(model.generate(**inputs.to(model.device), max_new_tokens=40)[0]))
+print(tokenizer.decode(model.generate(**inputs.to(model.device){limit})[0]))
 ```"""
 
 
 def _serving_advice(manifest: Manifest, options: ExportOptions, *, precision: str) -> list[str]:
     if not manifest.is_fine_tuning or precision != "float32" or options.adapter or options.format == "gguf":
         return []
+    family = manifest.model.family
+    serving = (
+        "vLLM rounds them by default, so name the dtype, as in `vllm serve . --dtype float32`. If that needs too much "
+        "memory, try float16, which rounds eight times more finely than bfloat16, and check the answers."
+    )
+    if family in _NO_FLOAT16_IN_VLLM:
+        serving = (
+            "vLLM rounds them by default, so name the dtype, as in `vllm serve . --dtype float32`. Its only other dtype "
+            "for this family is bfloat16."
+        )
+    elif family.startswith(_NO_FLOAT32_IN_VLLM):
+        serving = (
+            "vLLM runs this family only in 16 bits. Use `vllm serve . --dtype float16`, which rounds eight times more "
+            "finely than its default, and check the answers."
+        )
     return [
         "**Load these weights in float32.** A short fine-tune changes them so little that rounding to bfloat16 can erase it. "
-        "Some servers round by default, so name the dtype, as in `vllm serve . --dtype float32`. If that needs too much "
-        "memory, try float16, which rounds eight times more finely than bfloat16, and check the answers."
+        + serving
     ]
 
 
-def _adapter_code(base: str, loading: Loading) -> str:
+def _decoding(trained: TrainedModel, options: ExportOptions) -> list[str]:
+    if not decodes_greedily(trained.manifest):
+        return []
+    text = "llm-node measures accuracy with greedy decoding, and sampling gets fewer answers right. "
+    if options.format == "gguf":
+        return ["## Decoding", text + "So the Modelfile and the command above set the temperature to 0."]
+    text += "So generation_config.json turns sampling off. vLLM ignores that setting; give it a `temperature` of 0."
+    if options.adapter:
+        text += " `peft` does not read that file, so the code above loads it."
+    if sampling := sampling_arguments(trained.pretrained_files) if trained.pretrained_files else {}:
+        arguments = ", ".join(f"{key}={value}" for key, value in sampling.items())
+        text += f" For more varied text, give `generate` the base model's settings: `{arguments}`."
+    return ["## Decoding", text]
+
+
+def _adapter_code(base: str, loading: Loading, *, is_greedy: bool) -> str:
     """Loads the weights on which the adapters were trained. A folder's path is private, so it is read from the settings."""
     arguments = [json.dumps(base) if base else "peft.PeftConfig.from_pretrained(path).base_model_name_or_path"]
     if loading.revision:
@@ -269,4 +306,6 @@ def _adapter_code(base: str, loading: Loading) -> str:
             '        quantized = bitsandbytes.functional.quantize_4bit(weight.data.view(-1, 64), blocksize=64, quant_type="nf4")\n'
             "        weight.data = bitsandbytes.functional.dequantize_4bit(*quantized).view_as(weight)\n"
         )
+    if is_greedy:
+        code += "base.generation_config = transformers.GenerationConfig.from_pretrained(path)\n"
     return code + "model = peft.PeftModel.from_pretrained(base, path)"

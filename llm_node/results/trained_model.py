@@ -76,12 +76,14 @@ class TrainedModel:
     """The name of the device that computes, or `auto`. `model` itself stays in its mapped files."""
     exported_template: str | None = None
     """For a model that was read from an export, the chat template in its files."""
+    exported_end_ids: frozenset[int] = frozenset()
+    """For such a model, the tokens at which its generation settings stop."""
 
     @property
     def end_ids(self) -> frozenset[int]:
         """Ids of all tokens that end a text or a turn."""
         pretrained = self.pretrained_files.end_ids if self.pretrained_files else ()
-        return frozenset(
+        return self.exported_end_ids or frozenset(
             {*self.tokenizer.end_ids, *(token for token in pretrained if 0 <= token < self.tokenizer.vocab_size)}
         )
 

@@ -64,7 +64,7 @@ class ChatTemplate:
     runs until `close` is called.
 
     Args:
-        source: see `model.formats.huggingface.read_chat_template`.
+        source: see `LoadedTokenizer.chat_template` in model/formats/pretrained_tokenizer.py.
     """
 
     def __init__(self, source: str) -> None:

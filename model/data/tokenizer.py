@@ -4,20 +4,22 @@ Byte-level means that every text can be encoded, without a token for unknown cha
 `tokenizer.json` file. The organiser trains it once, and peers fetch it by its hash. Training is deterministic: the same
 texts give the same bytes, whatever the number of threads, so an organiser who repeats `init` gets the same run.
 
-If a text or prompt contains the characters `<|endoftext|>`, they are encoded as ordinary text. Otherwise a document
+With our own tokenizers, the characters `<|endoftext|>` in a text or prompt are encoded as ordinary text. Otherwise a document
 about tokenizers would end there. Only in conversations they become the end-of-text token, which ends each answer.
 
-A run that continues from a pretrained model uses that model's tokenizer. If it has other special tokens, their names in a
-text become these tokens, as in `transformers`, because conversations contain markers such as `<|im_start|>`.
+A run that continues from a pretrained model uses that model's tokenizer (model/formats/pretrained_tokenizer.py). The names
+of its special tokens in a text become these tokens, as in `transformers`.
 """
 
 import copy
+import json
 import re
 import unicodedata
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property
+from itertools import takewhile
 from typing import Any, Self
 
 import tokenizers
@@ -100,6 +102,29 @@ def _word_rule(texts: Sequence[str]) -> str:
     return WORDS_WITH_MARKS if num_marks > _MIN_MARK_FRACTION * sum(map(len, texts)) else QWEN_WORDS
 
 
+def remove_appended_tokens(tokenizer: Any) -> list[int]:
+    """Change a tokenizer of the library so that it puts no token after a text; returns the ids that it has put there.
+
+    After a prompt, such a token would make the model begin a new text.
+    """
+    if tokenizer.post_processor is None:
+        return []
+    probe = tokenizer.post_processor.process(tokenizers.Tokenizer(models.WordLevel({"a": 0}, "a")).encode("a"))
+    is_added = probe.special_tokens_mask
+    num_before, num_after = (len([*takewhile(bool, flags)]) for flags in (is_added, reversed(is_added)))
+    if not num_after or all(is_added):
+        return []
+    begin = dict(zip(probe.tokens[:num_before], probe.ids, strict=False))
+    pieces = [{"SpecialToken": {"id": name, "type_id": 0}} for name in probe.tokens[:num_before]]
+    first, second = ([*pieces, {"Sequence": {"id": text, "type_id": 0}}] for text in "AB")
+    special = {name: {"id": name, "ids": [number], "tokens": [name]} for name, number in begin.items()}
+    step = {"type": "TemplateProcessing", "single": first, "pair": first + second, "special_tokens": special}
+    # The constructor of this step would parse the names of the tokens.
+    document = {"post_processor": step, "model": {"type": "BPE", "vocab": {}, "merges": []}}
+    tokenizer.post_processor = tokenizers.Tokenizer.from_str(json.dumps(document)).post_processor
+    return list(probe.ids[-num_after:])
+
+
 class Offsets:
     """The range of characters of each token. They are looked up singly, because listing them is as slow as tokenising."""
 
@@ -126,6 +151,7 @@ class Tokenizer:
         data: the bytes of a `tokenizer.json`.
         end_of_text: the token that ends a text.
         end_of_turn: the token that ends an answer; empty for the same one.
+        is_pretrained: whether `<|endoftext|>` in a text becomes that token, even if there is no other special one.
 
     Raises:
         DataError: the file is too long or unreadable, could use up the memory, has no end-of-text token, or has gaps in
@@ -133,7 +159,9 @@ class Tokenizer:
     """
 
     @library_errors()
-    def __init__(self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "") -> None:
+    def __init__(
+        self, data: bytes, *, end_of_text: str = END_OF_TEXT, end_of_turn: str = "", is_pretrained: bool = False
+    ) -> None:
         if len(data) > MAX_TOKENIZER_BYTES:
             raise DataError(f"tokenizer.json has {len(data)} bytes, more than {MAX_TOKENIZER_BYTES}; use a smaller one")
         self._tokenizer = load_within_limits(data)
@@ -142,13 +170,17 @@ class Tokenizer:
             raise DataError("tokenizer.json has gaps in its token ids; use another one")
         added = self._tokenizer.get_added_tokens_decoder()
         special = {token.content for token in added.values() if token.special}
-        self._tokenizer.encode_special_tokens = special <= {END_OF_TEXT, PADDING}  # true of our own tokenizers
+        is_like_ours = special <= {END_OF_TEXT, PADDING}
+        self._tokenizer.encode_special_tokens = is_like_ours and not is_pretrained
+        self.reads_end_of_text = is_like_ours and is_pretrained
+        """See `TokenizerSpec`."""
         self._special = special
         self.vocab_size = len(ids)
         self.added_ids = frozenset(added)
         """Ids of the tokens that are no pieces of words, such as the markers of a conversation."""
+        self._appended = remove_appended_tokens(self._tokenizer)
         self._begin: list[int] = self._tokenizer.encode("").ids
-        if max(self._begin, default=0) >= self.vocab_size:
+        if max(self._begin + self._appended, default=0) >= self.vocab_size:
             raise DataError("tokenizer.json adds a token that is not in its vocabulary; use another one")
         self._data = data if self._tokenizer.encode_special_tokens else None
         self._set_ends(end_of_text, end_of_turn)
@@ -156,7 +188,9 @@ class Tokenizer:
     @classmethod
     def of_run(cls, data: bytes, spec: TokenizerSpec) -> Self:
         """The tokenizer with the end tokens that a manifest names."""
-        return cls(data, end_of_text=spec.end_of_text, end_of_turn=spec.end_of_turn)
+        return cls(
+            data, end_of_text=spec.end_of_text, end_of_turn=spec.end_of_turn, is_pretrained=spec.reads_end_of_text
+        )
 
     def _set_ends(self, end_of_text: str, end_of_turn: str) -> None:
         self.end_of_text = end_of_text
@@ -188,7 +222,7 @@ class Tokenizer:
             )
 
     def to_json(self) -> bytes:
-        """The tokenizer.json that the library writes. It has only the keys and values that the library has understood."""
+        """A tokenizer.json that gives the tokens of `encode`. It has only keys and values that the library has understood."""
         return str(self._tokenizer.to_str(pretty=True)).encode()
 
     def name(self, token: int) -> str:
@@ -207,13 +241,18 @@ class Tokenizer:
 
     @library_errors()
     def encode(self, text: str) -> list[int]:
-        """Token ids of a text, without an end-of-text token. Llama's tokenizers put a begin-of-text token first."""
+        """Token ids of a text or a prompt, without an end token. Llama's tokenizers put a begin-of-text token first."""
         return self._with_one_begin(self._tokenizer.encode(text).ids)
 
     @library_errors()
     def encode_many(self, texts: Sequence[str]) -> list[list[int]]:
-        """`encode` for each text, on all cores."""
-        return [self._with_one_begin(encoding.ids) for encoding in self._tokenizer.encode_batch_fast(list(texts))]
+        """`encode` for each document of the data, on all cores.
+
+        `init` stores no tokenizer that appends a token. If an older run has one, its documents keep that token, because
+        its shards must have the same hashes when they are made again.
+        """
+        found = (encoding.ids for encoding in self._tokenizer.encode_batch_fast(list(texts)))
+        return [ids + self._appended if self._appended else self._with_one_begin(ids) for ids in found]
 
     @library_errors()
     def encode_conversations(self, texts: Sequence[str]) -> list[tuple[list[int], Offsets]]:

@@ -82,13 +82,15 @@ def check_added_tokens(data: bytes, settings: object) -> None:
 
 
 @contextlib.contextmanager
-def library_errors(message: str = "tokenizer.json fails on a text; use another model or run") -> Iterator[None]:
+def library_errors(
+    message: str = "tokenizer.json fails on a text; use another model or run", *, only_panics: bool = False
+) -> Iterator[None]:
     """Turn the errors of the library into DataError. It loads many wrong files, and fails only on certain texts."""
     try:
         yield
     except BaseException as error:
         is_rust_panic = type(error).__name__ == "PanicException"  # this class cannot be imported
-        if type(error) in (Exception, ValueError) or is_rust_panic:
+        if is_rust_panic or (type(error) in (Exception, ValueError) and not only_panics):
             raise DataError(message) from None
         raise
 

@@ -3,10 +3,11 @@
 A base model may have no template, or its generation settings may not stop at the token that ends an answer. And `init` may
 have replaced an untrained end token (model/data/end_tokens.py). Files that agree already keep their bytes.
 
-Other programs run a chat template without limits, and save each named template to a file of that name. So an export has
-only the run's template, and only if it stays within our limits on a sample conversation.
+Other programs run a chat template without limits. So an export has only the run's template and the base's other named
+ones, and only if they stay within our limits on a sample conversation.
 """
 
+import json
 import re
 from collections.abc import Mapping
 from contextlib import closing
@@ -14,13 +15,14 @@ from typing import Any
 
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.data.chat_template import ChatTemplate
+from model.data.named_templates import as_named_templates
 from model.data.tokenizer import Tokenizer
 from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, PretrainedFiles, json_file
 from protocol.errors import DataError
 from protocol.helpers.safe_text import has_controls
 
-_TOKEN_DEFINITIONS = re.compile(r"""(\{% set [be]os_token = "([^"\\]|\\.)*" %\})*""")
-"""`read_chat_template` puts these before a pretrained template."""
+_DEFINITION = re.compile(r"""\{% set \w+_token = ("(?:[^"\\]|\\.)*") %\}""")
+"""`LoadedTokenizer.chat_template` puts these before a pretrained template."""
 _SAMPLE_ROLES = "system", "user", "assistant", "user"
 _FILES_WITH_END_TOKEN = "tokenizer_config.json", "special_tokens_map.json"
 
@@ -31,7 +33,13 @@ def with_chat_format(files: Mapping[str, bytes], tokenizer: Tokenizer, chat_temp
     Raises:
         DataError: see `check_template`.
     """
-    files = _with_only_template(files, chat_template)
+    named = PretrainedFiles(files).named_templates
+    files = _with_only_template(files, chat_template, tokenizer)
+    if chat_template and named.keys() - {"default"}:
+        named = as_named_templates(chat_template, named)
+        for template in set(named.values()) - {chat_template}:
+            check_template(template)
+        files = dict(PretrainedFiles(files).with_named_templates(named).files)
     source = PretrainedFiles(files)
     changes: dict[str, dict[str, Any]] = {}
     for name in _FILES_WITH_END_TOKEN:
@@ -61,10 +69,17 @@ def check_template(chat_template: str) -> None:
         )
 
 
-def _with_only_template(files: Mapping[str, bytes], chat_template: str) -> dict[str, bytes]:
+def _without_definitions(chat_template: str, tokenizer: Tokenizer) -> str:
+    """The template as the base has it. A definition stays if an export cannot name its token, because the run lacks it."""
+    added = {json.dumps(tokenizer.name(number), ensure_ascii=False) for number in tokenizer.added_ids}
+    while (found := _DEFINITION.match(chat_template)) and found[1] in added:
+        chat_template = chat_template[found.end() :]
+    return chat_template
+
+
+def _with_only_template(files: Mapping[str, bytes], chat_template: str, tokenizer: Tokenizer) -> dict[str, bytes]:
     """Every place that has a template gets the run's, unless it has that one already."""
-    definitions = _TOKEN_DEFINITIONS.match(chat_template)
-    pretrained = chat_template[definitions.end() if definitions else 0 :]
+    pretrained = _without_definitions(chat_template, tokenizer)
     allowed = [chat_template, pretrained] if pretrained else []
     source = PretrainedFiles(files)
     result = dict(files)

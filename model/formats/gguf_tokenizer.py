@@ -76,10 +76,9 @@ class GgufTokenizer:
         # llama.cpp has room for three end tokens, and recognises the usual ones by their names.
         others = sorted(set(end_ids) - {loaded.eot_id}, key=lambda token: (self.tokens[token] in END_TOKENS, token))
         self.end_ids = [loaded.eot_id, *others]
-        around, example = loaded.encode(""), loaded.encode("a")
-        self.adds_begin = bool(around) and example[:1] == around[:1]
-        self._adds_end = bool(around) and example[-1:] == around[-1:]
-        self.begin_id = around[0] if self.adds_begin else loaded.eot_id if begin_id is None else begin_id
+        begin = loaded.encode("")
+        self.adds_begin = bool(begin)
+        self.begin_id = begin[0] if self.adds_begin else loaded.eot_id if begin_id is None else begin_id
 
     def add_to(self, writer: GGUFWriter, *, architecture: str) -> None:
         """Add the keys `tokenizer.ggml.*` to a file. `architecture` is llama.cpp's name for the kind of model."""
@@ -103,7 +102,7 @@ class GgufTokenizer:
         writer.add_bos_token_id(self.begin_id)
         # For Gemma 4, Ollama writes this token into each prompt, and llama.cpp adds it whatever the file says.
         writer.add_add_bos_token(self.adds_begin and not is_gemma4)
-        writer.add_add_eos_token(self._adds_end)
+        writer.add_add_eos_token(False)  # it would follow each prompt
         for kind, number in zip(("eos", "eot", "eom"), self.end_ids, strict=False):
             writer.add_uint32(f"tokenizer.ggml.{kind}_token_id", number)
         writer.add_array("tokenizer.ggml.eos_token_ids", self.end_ids)  # for Ollama

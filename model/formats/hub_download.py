@@ -18,8 +18,8 @@ from pathlib import Path
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.data.reading.retries import DownloadRetries, requested_wait_s
 from model.formats.huggingface import weight_files
-from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names
-from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, VOCABULARY_FILES
+from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names, small_files
+from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, TEMPLATES_FOLDER, VOCABULARY_FILES
 from model.formats.pretrained_tensors import SourceFile
 from protocol.deadlines import PING_S
 from protocol.errors import DataError, one_line
@@ -82,10 +82,10 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
         names, folder = download() if usable else _within_rate_limit(download)
     except Exception as error:  # errors of the HTTP library, which differs between versions of huggingface_hub
         if usable:
-            check_cached(usable / file for file in SMALL_FILES)
+            check_cached(small_files(usable))
             return usable
         raise _failure(name, error, missing=missing) from None
-    check_cached(folder / file for file in SMALL_FILES)
+    check_cached(small_files(folder))
     check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=needs_weights and bool(names))
     return folder
 
@@ -231,9 +231,9 @@ def _download(name: str, *, is_listed: bool) -> Path:
     from huggingface_hub import hf_hub_download, snapshot_download
 
     if is_listed:
-        return Path(snapshot_download(name, allow_patterns=[*SMALL_FILES]))
+        return Path(snapshot_download(name, allow_patterns=[*SMALL_FILES, f"{TEMPLATES_FOLDER}/*.jinja"]))
     folder = Path(hf_hub_download(name, "config.json")).parent
-    for file in SMALL_FILES:
+    for file in (*SMALL_FILES, f"{TEMPLATES_FOLDER}/tool_use.jinja"):  # the names of other templates are unknown
         try:
             hf_hub_download(name, file)
         except Exception as error:

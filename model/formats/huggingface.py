@@ -1,31 +1,20 @@
 """Reads pretrained models in Hugging Face's format from a folder. hub_download.py fetches such folders.
 
-conversion.py reads the weights.
+conversion.py reads the weights, and pretrained_tokenizer.py the tokenizer.
 """
 
 import json
-import math
 import re
-import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any, Literal, get_args
 
 from pydantic import ValidationError
 
 from model.architectures.wrapped.safe_settings import OWN_MODEL_KEY, allowed_settings
-from model.data.tokenizer_limits import load_within_limits
-from model.formats.pretrained_files import (
-    CARD_FILE,
-    CHAT_TEMPLATE_FILE,
-    VOCABULARY_FILES,
-    PretrainedFiles,
-    token_ids,
-)
+from model.formats.pretrained_files import CARD_FILE
 from model.formats.pretrained_tensors import SourceFile
 from protocol.errors import DataError, first_problem
-from protocol.helpers.install_hints import require_package
 from protocol.run.manifest import HUB_NAME, MAX_SEQUENCE_TOKENS, Family, ModelSpec
 
 WEIGHT_FILES = "model*.safetensors"
@@ -151,83 +140,6 @@ def is_own_model(folder: Path) -> bool:
     return optional_json(folder / "config.json").get(OWN_MODEL_KEY) is True
 
 
-def read_tokenizer(folder: Path, *, vocab_size: float = math.inf) -> tuple[bytes, str]:
-    """The tokenizer.json of a pretrained model, and the name of the token that ends a text.
-
-    Some files say that texts are cut or padded to a certain length. This is removed, so that whole texts are encoded.
-
-    Args:
-        vocab_size: of the model. Added tokens beyond it are removed, such as the image token of Gemma 3 1B.
-
-    Raises:
-        DataError: the tokenizer is missing or cannot be converted, or no file names a token that ends a text.
-    """
-    document = _tokenizer_json(folder)
-    document.update(truncation=None, padding=None)
-    with suppress(LookupError, TypeError):  # a damaged file is reported when it is loaded
-        document["added_tokens"] = [token for token in document["added_tokens"] if token["id"] < vocab_size]
-    if not (end := _special_token(folder, "eos_token")):
-        raise DataError(f"{folder} names no token that ends a text; add an eos_token to its tokenizer_config.json")
-    return json.dumps(document, ensure_ascii=False).encode(), end
-
-
-def _tokenizer_json(folder: Path) -> dict[str, Any]:
-    """Older models have only a vocabulary in another format, which transformers converts."""
-    if (folder / "tokenizer.json").is_file() or not any((folder / name).is_file() for name in VOCABULARY_FILES):
-        return read_json(folder / "tokenizer.json")
-    purpose = f"{folder} has no tokenizer.json, and converting its tokenizer"
-    require_package("transformers", extra="transformers", purpose=purpose, error=DataError)
-    from transformers import AutoTokenizer
-
-    try:
-        with _folder_for_transformers(folder) as copy:
-            converted = AutoTokenizer.from_pretrained(copy, trust_remote_code=False, local_files_only=True)
-        return dict(json.loads(converted.backend_tokenizer.to_str()))
-    except Exception as error:  # each of the many tokenizer classes fails in its own way
-        if any(folder.glob("*.model")):
-            require_package("sentencepiece", extra="transformers", purpose=purpose, error=DataError)
-        reason = " ".join(str(error).split())[:100] or type(error).__name__
-        raise DataError(f"{purpose} failed ({reason}); use a model that has this file") from None
-
-
-def read_chat_template(folder: Path) -> str:
-    """How a pretrained chat model writes conversations, as a Jinja template; empty if it has none."""
-    template = _chat_template(folder)
-    for name in ("bos_token", "eos_token"):  # exported tokenizers may have others
-        if name in template and (token := _special_token(folder, name)):
-            template = f"{{% set {name} = {json.dumps(token, ensure_ascii=False)} %}}{template}"
-    return template
-
-
-def _special_token(folder: Path, name: str) -> str:
-    """The text of a token such as `eos_token`; empty if the model has none. Some models give only its id."""
-    for file in ("tokenizer_config.json", "special_tokens_map.json"):
-        token = optional_json(folder / file).get(name)
-        token = token.get("content") if isinstance(token, dict) else token
-        if token and isinstance(token, str):
-            return token
-    ids = token_ids(f"{name}_id", *(optional_json(folder / file) for file in ("generation_config.json", "config.json")))
-    if not ids:
-        return ""
-    try:
-        return load_within_limits(json.dumps(_tokenizer_json(folder)).encode()).id_to_token(ids[0]) or ""
-    except DataError, OverflowError:
-        return ""
-
-
-def _chat_template(folder: Path) -> str:
-    if (folder / CHAT_TEMPLATE_FILE).is_file():
-        return (folder / CHAT_TEMPLATE_FILE).read_text(encoding="utf-8", errors="replace")
-    for file in ("tokenizer_config.json", "chat_template.json", "processor_config.json"):
-        found = optional_json(folder / file).get("chat_template")
-        if isinstance(found, list):  # several templates with names
-            found = {entry.get("name"): entry.get("template") for entry in found if isinstance(entry, dict)}
-        found = found.get("default") if isinstance(found, dict) else found
-        if found and isinstance(found, str):
-            return found
-    return ""
-
-
 def read_licence(folder: Path) -> str:
     """The Hub's name for the licence in a model's card; empty if it names none, or one that the Hub does not list."""
     licence = _card_field(folder, "license", "[a-z0-9._-]{1,64}")
@@ -281,19 +193,6 @@ def weight_files(folder: Path) -> list[Path]:
 
 def _is_inner_path(name: object) -> bool:
     return isinstance(name, str) and name.isprintable() and all(part and part[0] != "." for part in name.split("/"))
-
-
-@contextmanager
-def _folder_for_transformers(folder: Path) -> Iterator[Path]:
-    """A temporary folder with only the known files of a model, and only their allowed settings.
-
-    `transformers` never gets the original. It would also load the files that settings name.
-    """
-    with tempfile.TemporaryDirectory() as name:
-        copy = Path(name)
-        for file, data in PretrainedFiles.read(folder).files.items():
-            (copy / file).write_bytes(data)
-        yield copy
 
 
 def optional_json(path: Path) -> dict[str, Any]:

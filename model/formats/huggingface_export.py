@@ -18,12 +18,14 @@ from model.formats.merged_weights import MergedWeight, OnProgress, write_safeten
 from model.formats.pretrained_files import PretrainedFiles, json_file
 from protocol.run.manifest import Dtype, ModelSpec, TransformersSpec
 
-_FILES_WITH_ADDED_TOKENS = (
-    "tokenizer_config.json",
-    "special_tokens_map.json",
-    "added_tokens.json",
-    "processor_config.json",
-)
+PLAIN_TOKENIZER: dict[str, Any] = {
+    "tokenizer_class": "PreTrainedTokenizerFast",
+    "padding_side": "left",  # generation continues at the right end of each prompt
+    # Without this, version 4 adds token_type_ids, which `generate` refuses.
+    "model_input_names": ["input_ids", "attention_mask"],
+    "clean_up_tokenization_spaces": False,
+}
+"""The tokenizer_config.json with which `transformers` takes tokenizer.json as it is."""
 _BYTE_FF = "ÿ"
 """How byte-level tokenizers write byte 0xFF, which never occurs in UTF-8."""
 
@@ -61,8 +63,7 @@ def kept_files(source: PretrainedFiles, *, tokenizer: Tokenizer, dtype: Dtype) -
         DataError: its tokenizer could use up the memory of the program that loads it.
     """
     files = {**source.files, "tokenizer.json": tokenizer.to_json()}
-    with_tokens = [source.settings(name) | {"chat_template": None} for name in _FILES_WITH_ADDED_TOKENS]
-    check_added_tokens(files["tokenizer.json"], with_tokens)
+    check_added_tokens(files["tokenizer.json"], source.token_settings)
     config = source.settings("config.json")
     # Without any dtype, `transformers` would take that of the first tensor, which may belong to a vision part.
     missing = {} if config.get("dtype") or config.get("torch_dtype") else {"torch_dtype": dtype}
@@ -90,7 +91,7 @@ def built_files(
     Args:
         tokenizer: the bytes of its tokenizer.json.
         end_of_text: the token that ends a text.
-        chat_template: see `read_chat_template` in model/formats/huggingface.py.
+        chat_template: in Jinja; empty for a model of plain text.
 
     Raises:
         DataError: the tokenizer does not belong to the model.
@@ -107,11 +108,12 @@ def built_files(
         token_ids["eos_token_id"] = sorted(loaded.end_ids)
     token_names = {f"{kind}_token": names.get(number, end_of_text) for kind, number in special_ids.items()}
     template = {"chat_template": chat_template} if chat_template else {}
+    context = {"model_max_length": config.max_sequence_tokens}
     documents = {
         "config.json": model_settings(config, dtype) | token_ids | {OWN_MODEL_KEY: True},
         "generation_config.json": token_ids,
         "tokenizer.json": document,
-        "tokenizer_config.json": _tokenizer_config(config) | token_names | template,
+        "tokenizer_config.json": PLAIN_TOKENIZER | context | token_names | template,
     }
     return {name: json_file(document) for name, document in documents.items()}
 
@@ -170,15 +172,4 @@ def model_settings(config: ModelSpec | TransformersSpec, dtype: Dtype = "float32
         "dtype": dtype,
         "torch_dtype": dtype,
         "transformers_version": "5.0.0",  # without it, 4.57 warns that the tokenizer is wrong
-    }
-
-
-def _tokenizer_config(config: ModelSpec | TransformersSpec) -> dict[str, Any]:
-    return {
-        "tokenizer_class": "PreTrainedTokenizerFast",
-        "padding_side": "left",  # generation continues at the right end of each prompt
-        # Without this, version 4 adds token_type_ids, which `generate` refuses.
-        "model_input_names": ["input_ids", "attention_mask"],
-        "model_max_length": config.max_sequence_tokens,
-        "clean_up_tokenization_spaces": False,
     }

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from model.data.symbolic_links import leads_outside
 from model.formats.huggingface import WEIGHT_FILES, WEIGHT_INDEX, optional_json, weight_files
-from model.formats.pretrained_files import CARD_FILE, FILE_NAMES
+from model.formats.pretrained_files import CARD_FILE, FILE_NAMES, template_files
 from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import printable
 
@@ -26,7 +26,7 @@ def check_folder(folder: Path, *, with_weights: bool) -> None:
     symbolic links that lead out of it, or damaged small files of the Hugging Face cache."""
     try:
         check_links(folder)
-        check_cached(folder / name for name in SMALL_FILES)
+        check_cached(small_files(folder))
         _check_is_inside(weight_files(folder), folder)
         check_file_names(os.listdir(folder), model=str(folder), folder=folder, with_weights=with_weights)
         _check_is_no_pointer([folder / name for name in FILE_NAMES])
@@ -37,7 +37,12 @@ def check_folder(folder: Path, *, with_weights: bool) -> None:
 
 def check_links(folder: Path, *names: str) -> None:
     """Raise DataError if one of the small files, or of these, is a symbolic link that leads out of the folder."""
-    _check_is_inside([folder / name for name in (*SMALL_FILES, *names)], folder)
+    _check_is_inside([*small_files(folder), *(folder / name for name in names)], folder)
+
+
+def small_files(folder: Path) -> list[Path]:
+    """The paths at which a model may have files beside its weights."""
+    return [*(folder / name for name in SMALL_FILES), *template_files(folder)]
 
 
 def check_cached(paths: Iterable[Path]) -> None:

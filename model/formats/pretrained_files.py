@@ -8,7 +8,7 @@ export. Files from which nothing is dropped usually keep their bytes.
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -22,11 +22,13 @@ from protocol.helpers.safe_text import escaped, without_controls
 CARD_FILE = "README.md"
 MAX_PRETRAINED_FILES_BYTES = 64 << 20
 CHAT_TEMPLATE_FILE = "chat_template.jinja"
+TEMPLATES_FOLDER = "additional_chat_templates"
 MODEL_SETTINGS = "config.json", "generation_config.json"
 VOCABULARY_FILES = "tokenizer.json", "tokenizer.model", "spiece.model", "sentencepiece.bpe.model", "vocab.json"
 LICENCE_FILES = "LICENSE", "LICENSE.txt", "LICENSE.md", "NOTICE", "NOTICE.txt", "USE_POLICY.md"
 FILE_NAMES = *SETTINGS_FILES, *VOCABULARY_FILES, "added_tokens.json", "merges.txt", CHAT_TEMPLATE_FILE, *LICENCE_FILES
 _TOKEN_MAPS = "vocab.json", "added_tokens.json"
+_FILES_WITH_TOKENS = "tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "processor_config.json"
 _MAX_SETTINGS_BYTES = 4 << 20
 _MAX_VOCABULARY_BYTES = 16 << 20
 _MAX_NAMED_KEYS = 12
@@ -51,11 +53,27 @@ class PretrainedFiles:
         Raises:
             DataError: a file is missing or damaged, or the files are too large.
         """
+        return cls._read(folder, _validate)
+
+    @classmethod
+    def read_present(cls, folder: Path) -> Self:
+        """Like `read`, for a folder that may lack the configuration or the tokenizer, as one of adapters does."""
+        return cls._read(folder, _validate_settings)
+
+    @classmethod
+    def _read(cls, folder: Path, validate: Callable[[dict[str, bytes]], dict[str, bytes]]) -> Self:
         paths = [folder / name for name in FILE_NAMES if (folder / name).is_file()]
         try:
-            if sum(path.stat().st_size + 100 for path in paths) > MAX_PRETRAINED_FILES_BYTES:
+            templates = template_files(folder)
+            if sum(path.stat().st_size + 100 for path in (*paths, *templates)) > MAX_PRETRAINED_FILES_BYTES:
                 raise ValueError(f"they have more than {MAX_PRETRAINED_FILES_BYTES >> 20} MiB")
-            return cls(_validate({path.name: path.read_bytes() for path in paths})).allowed()
+            found = cls(validate({path.name: path.read_bytes() for path in paths}))
+            if templates:  # the blob has only fixed file names
+                named = {path.stem: path.read_text(encoding="utf-8") for path in templates}
+                if CHAT_TEMPLATE_FILE in found.files:
+                    named = {"default": (folder / CHAT_TEMPLATE_FILE).read_text(encoding="utf-8")} | named
+                found = found.with_named_templates(named)
+            return found.allowed()
         except (OSError, ValueError) as error:
             raise DataError(f"the files in {folder} cannot be used ({error}); download the model again") from None
 
@@ -113,12 +131,37 @@ class PretrainedFiles:
             files[name] = json_file(self.settings(name) | {key: num_tokens})
         return type(self)(files)
 
+    def with_named_templates(self, templates: Mapping[str, str]) -> Self:
+        """A copy that has these chat templates in tokenizer_config.json, and no file that would take their place."""
+        listed = [{"name": name, "template": template} for name, template in templates.items()]
+        config = json_file(self.settings("tokenizer_config.json") | {"chat_template": listed})
+        files = {name: data for name, data in self.files.items() if name != CHAT_TEMPLATE_FILE}
+        return type(self)(files | {"tokenizer_config.json": config})
+
+    @property
+    def named_templates(self) -> dict[str, str]:
+        """For a result of `allowed`, the chat templates by their names; empty if the model has one without a name."""
+        listed = self.settings("tokenizer_config.json").get("chat_template")
+        if CHAT_TEMPLATE_FILE in self.files or not isinstance(listed, list):
+            return {}
+        return {entry["name"]: entry["template"] for entry in listed}
+
+    @property
+    def token_settings(self) -> list[dict[str, Any]]:
+        """The settings from which `transformers` may add tokens to the tokenizer."""
+        return [self.settings(name) | {"chat_template": None} for name in _FILES_WITH_TOKENS]
+
     @property
     def end_ids(self) -> frozenset[int]:
         """The ids at which `transformers` stops generating."""
         return frozenset(
             token_ids("eos_token_id", self.settings("generation_config.json"), self.settings("config.json"))
         )
+
+
+def template_files(folder: Path) -> list[Path]:
+    """The files of a model's named chat templates, except that of the default one."""
+    return sorted(path for path in (folder / TEMPLATES_FOLDER).glob("*.jinja") if path.is_file())
 
 
 def json_file(document: object) -> bytes:
@@ -143,6 +186,10 @@ def _validate(files: object) -> dict[str, bytes]:
         raise ValueError("config.json is missing")
     if not files.keys() & VOCABULARY_FILES:
         raise ValueError("the tokenizer is missing")
+    return _validate_settings(files)
+
+
+def _validate_settings(files: dict[str, bytes]) -> dict[str, bytes]:
     for name in files.keys() & SETTINGS_FILES:
         if not isinstance(_parse(files[name], _MAX_SETTINGS_BYTES), dict):
             raise ValueError(f"{name} is damaged or too long")

@@ -131,7 +131,7 @@ def read_weights(
     Tensors that need no conversion are views of the file. Raises DataError if the file does not fit the model.
     """
     tensors = PretrainedTensors(local_sources(folder), model=str(folder))
-    _check_config(model, settings)
+    check_config(model, settings)
     config = dict(settings)
     conversion = Conversion(tensors, is_frozen=False)
     for file in plan_wrapped(conversion, model.config, config=config, plain_layers=model.findings.plain_layers)[:-1]:
@@ -167,7 +167,7 @@ def published_layers(model: LanguageModel, settings: Mapping[str, Any]) -> dict[
     return {names[name].removesuffix(".weight"): layer for name, layer in modules.items() if name in names}
 
 
-def _check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:
+def check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:
     """Raise DataError unless this config.json passes the trial, and its text part has the settings of the manifest."""
     tried = json.loads(model.config.settings)
     if settings == tried:
@@ -183,7 +183,7 @@ def _check_config(model: WrappedModel, settings: Mapping[str, Any]) -> None:
 
 def _whole_model(model: WrappedModel, settings: Mapping[str, Any]) -> tuple[Any, dict[str, str]]:
     """The model with all parts on the meta device, and `names_in_whole`."""
-    _check_config(model, settings)
+    check_config(model, settings)
     with quiet_and_offline():
         whole = text = empty_model(parse_config(json.loads(model.config.settings)))
         if settings.get("model_type") != model.config.family:

@@ -54,7 +54,7 @@ def read_spec(folder: Path) -> TransformersSpec:
     """Describe the text part of the model in a folder.
 
     Raises:
-        DataError: `transformers` is missing or does not know the model, or the model cannot be trained.
+        DataError: `transformers` does not know the model, or the model cannot be trained.
     """
     check_supported(version := installed_version())
     from transformers import CONFIG_MAPPING

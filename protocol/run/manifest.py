@@ -200,6 +200,9 @@ class TokenizerSpec(Section):
     """Token that ends an answer; empty if it is the same."""
     chat_template: str = Field(default="", max_length=MAX_TEMPLATE_CHARS)
     """How the model writes conversations; empty for a model of plain text. Exported models have it too."""
+    reads_end_of_text: bool = False
+    """Whether the characters <|endoftext|> in plain text become that token, although the tokenizer has no other special
+    tokens. `init` sets this for pretrained models such as GPT-2."""
 
 
 EvaluationSet = Literal["held-out", "training-set", "public-text"]

@@ -11,7 +11,6 @@ Their values can only be numbers and plain words, and the trial (trial.py) limit
 
 import contextlib
 import functools
-import importlib.util
 import inspect
 import re
 from collections.abc import Callable, Mapping
@@ -65,6 +64,14 @@ def _token(value: object) -> bool:
     if not isinstance(value, dict):
         return _TOKEN_TEXT(value)
     return "content" in value and all(key in _TOKEN_FIELDS and _TOKEN_FIELDS[key](item) for key, item in value.items())
+
+
+def _named_template(value: object) -> bool:
+    """`save_pretrained` writes each template to a file with its name."""
+    match value:
+        case {"name": name, "template": str(), **others}:
+            return not others and _text(r"[\w-]{1,64}")(name)
+    return False
 
 
 def _keys(check: _Check, names: str) -> dict[str, _Check]:
@@ -151,7 +158,7 @@ _MODEL = {
 }
 _TOKENIZER = {
     **_CLASSES,
-    **_TEMPLATE,
+    "chat_template": _either(_TEMPLATE["chat_template"], _list(_named_template, 16)),
     **_keys(
         _flag,
         """add_bos_token add_eos_token add_prefix_space clean_up_tokenization_spaces do_basic_tokenize do_clean_text
@@ -273,8 +280,6 @@ def _keys_of_parts(table: Mapping[str, Any], outer_keys: frozenset[str], depth: 
 
 
 def _family_keys(family: str) -> frozenset[str]:
-    if importlib.util.find_spec("transformers") is None:
-        return frozenset()
     from transformers import CONFIG_MAPPING
 
     # `CONFIG_MAPPING.get` does not load the class.

@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from protocol.errors import DataError
 from protocol.helpers.atomic_files import write_atomically
 from protocol.helpers.child_process import Child, ChildEndedError
-from protocol.helpers.install_hints import install_command, require_package
+from protocol.helpers.install_hints import install_command
 from protocol.helpers.private_folders import private_cache
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import TransformersSpec
@@ -90,8 +90,7 @@ class Findings(BaseModel, frozen=True):
 
 
 def installed_version() -> str:
-    """The first two numbers of the version of `transformers`. Raises DataError if it is missing."""
-    require_package("transformers", extra="transformers", purpose="this model", error=DataError)
+    """The first two numbers of the version of `transformers`."""
     return ".".join(re.findall(r"\d+", importlib.metadata.version("transformers"))[:2])
 
 
@@ -126,12 +125,9 @@ def check_spec(spec: TransformersSpec) -> Findings:
     """Check that this machine builds the model that the manifest describes. The first call takes some seconds.
 
     Raises:
-        DataError: `transformers` is missing or has an unsuitable version, or the settings cannot be used.
+        DataError: `transformers` has an unsuitable version, or the settings cannot be used.
     """
-    try:
-        version = installed_version()
-    except DataError:
-        version = "0.0"
+    version = installed_version()
     if _numbers(version) < _numbers(spec.version):
         cause = f"the run's {spec.family} model needs transformers {spec.version} or newer"
         if _numbers(spec.version) >= _numbers(VERSION_LIMIT):

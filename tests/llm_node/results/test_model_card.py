@@ -26,6 +26,7 @@ from protocol.run.records import SnapshotRef
 from tests.bootstrap.creation.prepared import write_records
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started, with_template
+from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
 from tests.node.runs import Run, write_conversations
@@ -168,3 +169,15 @@ def test_the_command_of_a_run_from_scratch_has_its_model_and_only_a_requested_se
 ) -> None:
     command = training_command(planned_run("3m", overrides=settings), base="")
     assert expected in command.replace("\\\n  ", "")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("family", "served", "refused"), [("qwen3_5", "float16", "--dtype float32"), ("gemma3", "float32", "try float16")]
+)
+def test_the_card_names_no_dtype_that_vllm_refuses(tmp_path: Path, family: str, served: str, refused: str) -> None:
+    with trials_in_this_process():
+        trained = started(tmp_path, model=str(publish(tmp_path / "base", family)))
+    card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
+    assert f"`vllm serve . --dtype {served}`" in card
+    assert refused not in card

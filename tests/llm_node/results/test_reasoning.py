@@ -14,8 +14,8 @@ from llm_node.cli.app import app
 from llm_node.results.evaluation import heldout_questions
 from llm_node.results.exact_match import score_answers
 from llm_node.results.export import export_model
-from llm_node.results.export_check import read_export
 from llm_node.results.export_options import ExportOptions
+from llm_node.results.loader_check import as_loaded
 from llm_node.results.trained_model import TrainedModel
 from model.data.chat_template import QUESTION
 from model.data.questions import MAX_QUESTIONS_BYTES, HeldoutQuestion, join_questions, read_questions
@@ -136,7 +136,7 @@ def test_chat_prints_the_reasoning_apart(thinking: TrainedModel, monkeypatch: py
 def test_an_export_is_prompted_with_its_own_template(thinking: TrainedModel, tmp_path: Path) -> None:
     export_model(thinking, tmp_path, ExportOptions())
     (tmp_path / "chat_template.jinja").write_text("Is {{ messages[0].content }}")
-    exported = read_export(thinking, tmp_path, ExportOptions())
+    exported, _ = as_loaded(thinking, tmp_path)
     with closing(exported.prompter()) as prompter:
         assert exported.tokenizer.decode(prompter.prompt([QUESTION])) == f"Is {QUESTION['content']}"
 

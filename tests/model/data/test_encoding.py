@@ -16,7 +16,7 @@ from model.data.packing import pack
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source, read_source
 from model.data.tokenizer import Tokenizer
-from model.formats.huggingface import read_chat_template, read_tokenizer
+from model.formats.pretrained_tokenizer import read_tokenizer
 from protocol.errors import DataError
 from tests.model.data.chats import (
     CHAT_ML,
@@ -78,10 +78,8 @@ def test_a_file_with_tools_gives_the_tokens_of_apply_chat_template(tmp_path: Pat
     messages = json.loads(json.dumps(TOOL_USE.messages))
     messages[1]["tool_calls"][0]["function"]["arguments"] = '{"a": "<é>"}'  # as OpenAI's files have them
     (tmp_path / "chats.jsonl").write_text(json.dumps({"messages": messages, "tools": TOOLS}))
-    data, end = read_tokenizer(tmp_path)
-    encoder = Encoder(
-        tokenizer=Tokenizer(data, end_of_text=end), vocab_size=420, chat_template=read_chat_template(tmp_path)
-    )
+    data, end, template = read_tokenizer(tmp_path)
+    encoder = Encoder(tokenizer=Tokenizer(data, end_of_text=end), vocab_size=420, chat_template=template)
     (document,) = encoder.encode(read_source(Source(str(tmp_path / "chats.jsonl"))), ReadReport(), name="chats")
     ids = [max(token, ~token) for token in document.tokens[1:-1].tolist()]
     assert ids == theirs.apply_chat_template(TOOL_USE.messages, tools=TOOLS, return_dict=False)

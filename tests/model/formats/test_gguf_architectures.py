@@ -10,8 +10,8 @@ from model.data.tokenizer import END_OF_TEXT, Tokenizer
 from model.formats.gguf_architectures import gguf_architecture
 from model.formats.gguf_export import read_gguf, write_gguf
 from model.formats.gguf_tokenizer import GgufTokenizer
-from model.formats.huggingface import read_tokenizer
 from model.formats.merged_weights import MergedWeight
+from model.formats.pretrained_tokenizer import read_tokenizer
 from model.formats.weights import TensorType
 from protocol.errors import DataError, NoGgufError
 from tests.families.publishing import random_model
@@ -156,7 +156,7 @@ def test_a_weight_without_a_name_in_gguf_is_refused(tmp_path: Path) -> None:
 def test_distilgpt2_gives_the_same_tokens_and_continuation(tmp_path: Path) -> None:
     folder = download("distilbert/distilgpt2")
     model = in_transformers(folder)
-    data, end_of_text = read_tokenizer(folder)
+    data, end_of_text, _ = read_tokenizer(folder)
     tokenizer = Tokenizer(data, end_of_text=end_of_text)
     prompt = tokenizer.encode("The history of the city begins")
     with llama_server(written(tmp_path, model, data=data)) as request:

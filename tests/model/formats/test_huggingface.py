@@ -2,25 +2,19 @@
 
 import json
 import math
-import sys
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
 import pytest
-import tokenizers
 import torch
 from safetensors.torch import load_file, save_file
 
-from model.data.tokenizer import END_OF_TEXT, Tokenizer, train_tokenizer
-from model.formats.huggingface import is_our_decoder, local_sources, read_chat_template, read_config, read_tokenizer
-from model.formats.pretrained_files import PretrainedFiles
+from model.formats.huggingface import is_our_decoder, local_sources, read_config
 from model.formats.pretrained_tensors import PretrainedTensors
 from model.generate import generate
 from protocol.errors import DataError
 from tests.model.formats.reference_models import (
     CONFIGS,
-    DATA,
     LONG_ROPE,
     SHAPE,
     VOCABULARY,
@@ -32,7 +26,7 @@ from tests.model.formats.reference_models import (
     published,
     read_weights,
 )
-from tests.model.shapes import TEXTS, small_config
+from tests.model.shapes import small_config
 
 
 def change_config(folder: Path, change: dict[str, Any]) -> None:
@@ -133,16 +127,9 @@ def test_a_model_with_parts_that_our_decoder_lacks_is_left_to_transformers(
     assert not is_our_decoder(tmp_path)
 
 
-def test_a_folder_without_a_model_or_tokenizer_is_refused(tmp_path: Path) -> None:
+def test_a_folder_without_a_model_is_refused(tmp_path: Path) -> None:
     with pytest.raises(DataError, match="use a Hugging Face model that has this file"):
         read_config(tmp_path)
-    (tmp_path / "tokenizer_config.json").write_text('{"eos_token": {"content": "</s>"}}')
-    with pytest.raises(DataError, match=r"tokenizer\.json is missing"):
-        read_tokenizer(tmp_path)
-    (tmp_path / "tokenizer_config.json").write_text('{"eos_token": null}')
-    (tmp_path / "tokenizer.json").write_bytes(DATA)
-    with pytest.raises(DataError, match="add an eos_token"):
-        read_tokenizer(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -164,76 +151,6 @@ def test_weights_that_peers_would_refuse_are_refused(tmp_path: Path, value: torc
         list(read_weights(tmp_path, read_config(tmp_path)))
 
 
-def test_a_tokenizer_that_cuts_and_pads_texts_encodes_whole_texts(tmp_path: Path) -> None:
-    tokenizer = tokenizers.Tokenizer.from_buffer(train_tokenizer(TEXTS, VOCABULARY))
-    expected = tokenizer.encode(TEXTS[0]).ids
-    tokenizer.enable_truncation(8)
-    tokenizer.enable_padding(length=5000)
-    tokenizer.save(str(tmp_path / "tokenizer.json"))
-    (tmp_path / "tokenizer_config.json").write_text(json.dumps({"eos_token": END_OF_TEXT}))
-    data, end_of_text = read_tokenizer(tmp_path)
-    assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
-
-
-def old_tokenizer(folder: Path) -> Any:
-    """Write a model whose tokenizer is in GPT-2's format, with vocab.json and merges.txt. Returns the tokenizer."""
-    tokenizer = tokenizers.Tokenizer.from_buffer(train_tokenizer(TEXTS, VOCABULARY))
-    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.ByteLevel(add_prefix_space=False)
-    tokenizer.model.save(str(folder))
-    (folder / "config.json").write_text('{"model_type": "gpt2", "eos_token_id": 0}')
-    return tokenizer
-
-
-@pytest.mark.parametrize(
-    "files",
-    [
-        {"config.json": {"eos_token_id": 0}, "tokenizer_config.json": {"model_max_length": 1024}},
-        {"config.json": {"eos_token_id": None, "text_config": {"eos_token_id": [0, 5]}}},
-        {"config.json": {"eos_token_id": 5}, "generation_config.json": {"eos_token_id": 0}},
-        {"config.json": {"eos_token_id": 5}, "special_tokens_map.json": {"eos_token": {"content": END_OF_TEXT}}},
-    ],
-)
-def test_the_end_token_is_found_in_every_file_that_may_name_it(tmp_path: Path, files: dict[str, Any]) -> None:
-    (tmp_path / "tokenizer.json").write_bytes(DATA)
-    for name, document in files.items():
-        (tmp_path / name).write_text(json.dumps(document))
-    assert read_tokenizer(tmp_path)[1] == END_OF_TEXT
-    assert read_chat_template(tmp_path) == ""
-
-
-def test_a_tokenizer_in_an_older_format_is_converted(tmp_path: Path) -> None:
-    expected = old_tokenizer(tmp_path).encode(TEXTS[0]).ids
-    data, end_of_text = read_tokenizer(tmp_path)
-    assert Tokenizer(data, end_of_text=end_of_text).encode(TEXTS[0]) == expected
-    assert "vocab.json" in PretrainedFiles.read(tmp_path).files
-
-
-def test_converting_a_tokenizer_runs_no_code_of_the_model(tmp_path: Path) -> None:
-    old_tokenizer(tmp_path)
-    (tmp_path / "config.json").write_text('{"model_type": "unheard-of"}')
-    (tmp_path / "tokenizer_config.json").write_text('{"auto_map": {"AutoTokenizer": ["own.Own", null]}}')
-    (tmp_path / "own.py").write_text(f"open({str(tmp_path / 'ran')!r}, 'w')")
-    with pytest.raises(DataError, match="converting its tokenizer failed") as caught:
-        read_tokenizer(tmp_path)
-    assert "\n" not in str(caught.value)
-    assert not (tmp_path / "ran").exists()
-
-
-def test_without_transformers_an_older_tokenizer_names_the_install_command(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old_tokenizer(tmp_path)
-    monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(DataError, match=r"has no tokenizer\.json.* install it with: .*transformers"):
-        read_tokenizer(tmp_path)
-
-
-@pytest.mark.parametrize("file", ["chat_template.json", "processor_config.json"])
-def test_a_chat_template_is_found_in_the_files_of_a_processor(tmp_path: Path, file: str) -> None:
-    (tmp_path / file).write_text('{"chat_template": "{{ messages }}"}')
-    assert read_chat_template(tmp_path) == "{{ messages }}"
-
-
 def test_greedy_generation_gives_the_same_text_as_transformers(tmp_path: Path) -> None:
     model = exported(tmp_path, small_config(vocab_size=400), scale=5.0)
     reference = in_transformers(tmp_path)
@@ -241,22 +158,6 @@ def test_greedy_generation_gives_the_same_text_as_transformers(tmp_path: Path) -
     settings = {"max_new_tokens": 20, "do_sample": False, "eos_token_id": None, "pad_token_id": 0}
     theirs = reference.generate(prompt, attention_mask=torch.ones_like(prompt), **settings)
     assert theirs[0, 3:].tolist() == list(generate(model, [5, 6, 7], max_tokens=20, temperature=0))
-
-
-def test_an_end_token_with_an_impossible_id_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "tokenizer.json").write_bytes(DATA)
-    (tmp_path / "config.json").write_text(json.dumps({"eos_token_id": 2**40}))
-    with pytest.raises(DataError, match="names no token that ends a text"):
-        read_tokenizer(tmp_path)
-
-
-@pytest.mark.slow
-def test_a_tokenizer_that_needs_sentencepiece_says_so(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "tokenizer.model").touch()
-    monkeypatch.setattr("transformers.AutoTokenizer.from_pretrained", mock.Mock(side_effect=ValueError))
-    monkeypatch.setitem(sys.modules, "sentencepiece", None)
-    with pytest.raises(DataError, match="install"):
-        read_tokenizer(tmp_path)
 
 
 def test_a_missing_file_of_weights_is_named(tmp_path: Path) -> None:
@@ -270,18 +171,3 @@ def test_a_tensor_with_a_negative_offset_is_refused(tmp_path: Path) -> None:
     (tmp_path / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header)
     with pytest.raises(DataError, match="damaged or cut off"):
         PretrainedTensors(local_sources(tmp_path), model="m")
-
-
-def test_transformers_sees_only_the_known_files_of_a_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    old_tokenizer(tmp_path)
-    (tmp_path / "config.json").write_text('{"model_type": "gpt2"}')
-    (tmp_path / "private.txt").touch()
-    seen: list[str] = []
-    monkeypatch.setattr(
-        "transformers.AutoTokenizer.from_pretrained",
-        lambda folder, **_: seen.extend(path.name for path in folder.iterdir()),
-    )
-    with pytest.raises(DataError):
-        read_tokenizer(tmp_path)
-    assert "config.json" in seen
-    assert "private.txt" not in seen

@@ -9,8 +9,8 @@ import torch
 from tokenizers.processors import TemplateProcessing
 
 from model.data.tokenizer import END_OF_TEXT, Tokenizer
-from model.formats.huggingface import read_chat_template, read_tokenizer
 from model.formats.huggingface_export import _padding_id
+from model.formats.pretrained_tokenizer import read_tokenizer
 from protocol.errors import DataError
 from protocol.run.manifest import Family
 from tests.model.formats.reference_models import (
@@ -47,15 +47,14 @@ def test_a_chat_model_keeps_its_template_and_the_tokens_that_mark_turns(tmp_path
 
     config = small_config(vocab_size=410)
     exported(tmp_path / "plain", small_config(vocab_size=400))
-    assert read_chat_template(tmp_path / "plain") == ""
+    assert read_tokenizer(tmp_path / "plain").chat_template == ""
     tokenizer = tokenizers.Tokenizer.from_buffer(DATA)
     tokenizer.add_special_tokens(["<|unused|>", "<|turn|>", "<|begin|>", "<|im_end|>"])
     chat = PreTrainedTokenizerFast(tokenizer_object=tokenizer, eos_token=END_OF_TEXT, bos_token="<|begin|>")
     template = "{{ bos_token }}{% for each in messages %}<|turn|>{{ each.role }}\n{{ each.content }}{% endfor %}"
     chat.chat_template = {"tool_use": "", "default": template}
     chat.save_pretrained(tmp_path / "chat", save_jinja_files=False)
-    template = read_chat_template(tmp_path / "chat")
-    data, end = read_tokenizer(tmp_path / "chat")
+    data, end, template = read_tokenizer(tmp_path / "chat")
     export_built(tmp_path / "again", small_model(config), tokenizer=data, end_of_text=end, chat_template=template)
     again, messages = AutoTokenizer.from_pretrained(tmp_path / "again"), [{"role": "user", "content": "hi"}]
     text = again.apply_chat_template(messages, tokenize=False)

@@ -19,7 +19,7 @@ from model.architectures.layers.precision import Precision
 from model.data.batches import heldout_batches
 from model.data.shards import decode_tokens
 from model.formats.checkpoint import save_checkpoint
-from model.formats.huggingface import read_chat_template
+from model.formats.pretrained_tokenizer import read_tokenizer
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.memory_messages import shortage
 from node.runtime.device_choice import InferenceDevice
@@ -237,7 +237,7 @@ def test_adapters_are_exported_alone_or_as_a_model_that_can_start_another_run(tm
     trained = load_trained(home, None)
     export_model(trained, tmp_path / "adapters", ExportOptions(adapter=True, base=str(tmp_path / "model")))
     export_model(trained, tmp_path / "whole", ExportOptions())
-    assert read_chat_template(tmp_path / "whole") == "{{ messages }}"
+    assert read_tokenizer(tmp_path / "whole").chat_template == "{{ messages }}"
     assert isinstance("".join(trained.sample("def ", Sampling(max_tokens=5))), str)
     again, _ = run_from(tmp_path, model=str(tmp_path / "whole"), inner__lora_rank=4)
     assert again.manifest.initial_state.files == signed.manifest.initial_state.files, "new adapters change nothing"

@@ -9,9 +9,9 @@ import pytest
 from model.architectures.wrapped.network import parse_config, quiet_and_offline
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES, allowed_settings
 from model.data.tokenizer import END_OF_TEXT, Tokenizer
-from model.formats.huggingface import read_tokenizer
 from model.formats.huggingface_export import kept_files
 from model.formats.pretrained_files import PretrainedFiles
+from model.formats.pretrained_tokenizer import read_tokenizer
 from protocol.run.manifest import Family
 from tests.families.table import FAMILIES
 from tests.model.formats.reference_models import DATA

@@ -3,7 +3,6 @@
 import json
 import re
 import resource
-import sys
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -96,9 +95,9 @@ def test_a_run_with_an_unsupported_transformers_needs_a_newer_llm_node() -> None
         check_spec(spec_of(settings_of("phi3"), version="99.1"))
 
 
-def test_a_missing_transformers_gets_the_command_that_installs_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_older_transformers_gets_the_command_that_upgrades_it(monkeypatch: pytest.MonkeyPatch) -> None:
     spec = spec_of(settings_of("phi3"), version="5.1")
-    monkeypatch.setitem(sys.modules, "transformers", None)
+    monkeypatch.setattr("model.architectures.wrapped.trial.installed_version", lambda: "5.0")
     with pytest.raises(DataError, match=rf"install it with: .* install .*'transformers>=5\.1,<{VERSION_LIMIT}'$"):
         check_spec(spec)
 
