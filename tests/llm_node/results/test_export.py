@@ -41,7 +41,9 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A pretrained model in bf16, with two end tokens and without a chat template."""
     folder = tmp_path_factory.mktemp("private")
     published(folder, "qwen3").to(torch.bfloat16).save_pretrained(folder)
-    tokenizers.Tokenizer.from_buffer(DATA).save(str(folder / "tokenizer.json"))
+    tokenizer = tokenizers.Tokenizer.from_buffer(DATA)
+    tokenizer.post_processor = tokenizers.processors.ByteLevel()  # as in published files; transformers would add one
+    tokenizer.save(str(folder / "tokenizer.json"))
     settings = {"eos_token": "<|endoftext|>", "tokenizer_class": "PreTrainedTokenizerFast"}
     (folder / "tokenizer_config.json").write_text(json.dumps(settings))
     (folder / "generation_config.json").write_text(GENERATION)
