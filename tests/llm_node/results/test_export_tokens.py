@@ -122,7 +122,8 @@ def test_an_export_has_all_named_templates(tmp_path: Path, system: dict[str, str
     assert not warnings_of(trained, out)
     pretrained, exported = their_tokenizer(base), their_tokenizer(out)
     first = [{"role": "system", "content": text} for text in system.values()]
-    for options in ({}, {"tools": TOOLS}, {"tools": []}, {"chat_template": "tool_use"}):
+    choices: list[dict[str, Any]] = [{}, {"tools": TOOLS}, {"tools": []}, {"chat_template": "tool_use"}]
+    for options in choices:
         expected = pretrained.apply_chat_template([*first, *MESSAGES], tokenize=False, **options)
         assert exported.apply_chat_template(MESSAGES, tokenize=False, **options) == expected
     assert exported.chat_template["rag"] == NAMED["rag"]

@@ -79,7 +79,10 @@ def test_a_conversation_with_tools_gets_the_template_for_tools(tmp_path: Path, h
     theirs.save_pretrained(tmp_path, save_jinja_files=has_template_files)
     assert PretrainedFiles.read(tmp_path).named_templates == NAMED
     call = {"type": "function", "function": {"name": "weigh", "arguments": {}}}
-    messages = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "", "tool_calls": [call]}]
+    messages: list[Any] = [
+        {"role": "user", "content": "Hi"},
+        {"role": "assistant", "content": "", "tool_calls": [call]},
+    ]
     source = read_tokenizer(tmp_path).chat_template
     with closing(ChatTemplate(source)) as template:
         for tools in (None, TOOLS):
