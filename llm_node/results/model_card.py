@@ -14,8 +14,8 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from llm_node.results.training_settings import training_command, training_settings
 from model.data.system_prompt import default_prompt
-from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
 from model.formats.generation_settings import decodes_greedily, sampling_arguments
+from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
 from node.data.data_blobs import current_plan
 from node.runtime.home import blobs_of
 from node.status.credit import CreditSums, stored_history
