@@ -35,7 +35,7 @@ _STANDINGS = {
 _NO_FLOAT32_IN_VLLM = "qwen3_5", "qwen3_next", "qwen4_exp", "olmo_hybrid"
 """How the names of these families begin. vLLM's kernel for their gated delta rule refuses float32."""
 _NO_FLOAT16_IN_VLLM = "gemma2", "gemma3", "gemma3_text", "glm4"
-"""As in vllm/config/model.py."""
+"""vLLM refuses float16 for these families, because it is numerically unstable there."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

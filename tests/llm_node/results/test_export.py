@@ -349,6 +349,13 @@ def test_a_template_with_terminal_commands_is_refused(
         export_model(with_template(tuned, template), tmp_path, options)
 
 
+def test_a_named_template_with_terminal_commands_is_refused(tuned: TrainedModel, tmp_path: Path) -> None:
+    named = [{"name": "default", "template": TEMPLATE}, {"name": "rag", "template": "\x1b[2J"}]
+    trained = with_files(with_template(tuned, TEMPLATE), {"tokenizer_config.json": {"chat_template": named}})
+    with pytest.raises(UserError, match="control characters"):
+        export_model(trained, tmp_path, ExportOptions())
+
+
 def test_the_modelfile_has_only_checked_values(tuned: TrainedModel, tmp_path: Path) -> None:
     hostile = with_files(tuned, {"generation_config.json": {"top_k": 10**400, "temperature": -1}})
     export_model(hostile, tmp_path, ExportOptions(format="gguf"))

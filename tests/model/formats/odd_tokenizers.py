@@ -33,7 +33,7 @@ _TRAINING_TEXTS = *TEXTS, *["\n\n1. a\n    2. b"] * 200
 
 
 def random_texts(markers: Iterable[str], *, num_texts: int = 200) -> list[str]:
-    """The same texts each time, with digits, white space, these markers, and other scripts. None begins with a marker."""
+    """Seeded texts with digits, white space, these markers, and other scripts. None begins with a marker."""
     source = random.Random(0)
     pieces = [*_PIECES, *sorted(markers)]
     return [source.choice(_PIECES) + "".join(source.choices(pieces, k=source.randrange(12))) for _ in range(num_texts)]
