@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError, field_validator
+from pydantic import BaseModel, ValidationError
 
 from bootstrap.creation.run_sources import RunSource
 from model.data.reading.options import ReadOptions
@@ -41,12 +41,6 @@ class PartsJob(BaseModel):
     first_fraction: float
     epochs: float | None = None
     """The run's length, if it follows the size of the data."""
-
-    @field_validator("reading", mode="before")
-    @classmethod
-    def _as_it_began(cls, reading: object) -> object:
-        """A job that was saved without this field must read its later parts like its first."""
-        return {"detects_tables": False} | reading if isinstance(reading, dict) else reading
 
     def next_fraction(self, fraction: float) -> float:
         """Where the part ends that begins at this fraction of the data."""

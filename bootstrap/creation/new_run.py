@@ -508,6 +508,7 @@ def _draft(request: RunRequest, config: ModelSpec | TransformersSpec, *, weights
             train_tokens=0,
             train_on=request.train_on,
             memorizes=request.memorize,
+            reading_version=request.reading.version,
         ),
         "inner": inner,
         "sync": SyncSpec(**sync),

@@ -113,7 +113,7 @@ class LaterParts:
 
         data = RunData(
             job.sources,
-            reading=job.reading,
+            reading=job.reading.for_run(self._manifest),
             max_chars=job.max_chars,
             heldout_tokens=0,
             run_tokens=None,

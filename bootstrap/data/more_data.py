@@ -50,6 +50,7 @@ def prepare_more(
     if _replaces_initial(manifest, weights):
         weights.setdefault(known[0], 0.0)
     check_mixture(plan, names, weights)
+    reading = reading.for_run(manifest)
     datasets = []
     results = []
     for source, name in zip(sources, names, strict=True):

@@ -140,7 +140,7 @@ def sample_documents(
         return not source.is_remote or report.num_bytes <= MAX_DOWNLOAD_BYTES
 
     documents, num_read = reservoir_sample(
-        takewhile(may_read_on, read_source(source, report, reading=reading)),
+        takewhile(may_read_on, read_source(source, report, reading=reading.for_run(trained.manifest))),
         num_chars=num_chars,
         chunk_chars=max(_PASSAGE_CHARS, 4 * _site_manifest(trained).sequence_tokens),
     )

@@ -94,6 +94,7 @@ def read_local_data(
         DataError: there is too little usable text, or the run's tokenizer or chat template exceeds a limit.
     """
     encoder = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
+    reading = reading.for_run(manifest)
     length = manifest.sequence_tokens
     window = max(min(limit.num_tokens, MAX_CHOSEN_SEQUENCE_TOKENS), length)
     encoder = replace(encoder, sequence_tokens=window, max_sequence_tokens=limit.num_tokens, length_advice=limit.advice)

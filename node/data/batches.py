@@ -11,8 +11,6 @@ import hashlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Container, Sequence
-from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,14 +34,13 @@ from node.data.public_order import PublicOrder
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
-from node.runtime.layout import checkpoint_files
 from node.runtime.local_heldout import LocalHeldout, write_local_heldout
 from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import LEAF_BYTES, BlobDamagedError
 from protocol.deadlines import RETRY_SOON_S
-from protocol.errors import DataError, UserError
+from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.data_plan import DataPlan, max_shards
 from protocol.run.manifest import Manifest
@@ -360,16 +357,9 @@ async def open_source(
         if local_data is None:
             raise UserError("this run trains on each volunteer's local data; name a file or folder with --data PATH")
         limit = length_limit(manifest, has_noise=has_noise, affordable_tokens=affordable_tokens)
-        read_data = partial(read_local_data, local_data, manifest, tokenizer_json, limit=limit, has_noise=has_noise)
-        try:
-            documents, length, summary, skipped_fraction = await asyncio.to_thread(read_data, reading=reading)
-        except DataError as error:
-            if not checkpoint_files(node.resources.folder):
-                raise
-            # The run may have begun with a table in a .txt file as plain text.
-            as_text = replace(reading, detects_tables=False)
-            documents, length, summary, skipped_fraction = await asyncio.to_thread(read_data, reading=as_text)
-            events.warn("notice", f"Your data is read as plain text, so that this run can go on: {error}")
+        documents, length, summary, skipped_fraction = await asyncio.to_thread(
+            read_local_data, local_data, manifest, tokenizer_json, reading=reading, limit=limit, has_noise=has_noise
+        )
         events.info("local_data_read", summary, sequence_tokens=length)
         tokens, local_heldout = await _hold_out(documents, node, has_noise=has_noise, sequence_tokens=length)
         progress.local_set = local_heldout.name if local_heldout else ""

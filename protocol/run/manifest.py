@@ -252,6 +252,9 @@ class DataSpec(Section):
     --share-secrets."""
     order_seed: int | None = Field(default=None, ge=0, lt=2**63)
     """Seed of the order in which trusted peers read the data. If it is left out, the run's id takes its place."""
+    reading_version: Literal[1, 2] = 1
+    """The rules by which local data, further data and test data are read. `init` sets 2. With 1, a class label is its index,
+    and a file without the suffix of a table is usually plain text."""
 
     @model_validator(mode="after")
     def _index_fits_kind(self) -> Self:

@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 
 from model.data.reading.messages import is_message_list, without_nulls
-from model.data.reading.options import ClassName
+from model.data.reading.options import ClassName, ReadOptions
 
 _Convert = Callable[[Any], Any]
 _MAX_CONVERTED_FLOATS = 100
@@ -22,8 +22,9 @@ _MAX_CONVERTED_FLOATS = 100
 class ArrowValues:
     """Converts the rows of a table with this `pyarrow.Schema`, which is None if it is not known."""
 
-    def __init__(self, schema: Any) -> None:
-        self._converters = {} if schema is None else _field_converters(schema, _features(schema))
+    def __init__(self, schema: Any, reading: ReadOptions) -> None:
+        is_converted = schema is not None and reading.version > 1
+        self._converters = _field_converters(schema, _features(schema)) if is_converted else {}
 
     def restore(self, row: dict[str, Any]) -> dict[str, Any]:
         """Messages and tools lose the fields that Arrow has filled in. Other nulls stay, because they may be answers."""

@@ -4,11 +4,12 @@ import math
 import operator
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Any, Self
+from dataclasses import dataclass, replace
+from typing import Any, Literal, Self
 
 from model.data.reading.report import quote_name
 from protocol.errors import UserError
+from protocol.run.manifest import Manifest
 
 _CONDITION = re.compile(r"([^<>=!?]+)(\??)\s*([<>=]=?|!=)([^<>=]+)")
 _ORDERINGS = {"<": operator.lt, "<=": operator.le, ">": operator.gt, ">=": operator.ge}
@@ -97,15 +98,18 @@ class ReadOptions:
         prompt_columns: their values are joined to give the user's message.
         answer_column: has the answers. Without `prompt_columns`, it has plain texts or whole conversations.
         keep_secrets: do not redact keys and credentials (secrets.py).
-        detects_tables: false only for a stored run that has begun without this. A file without the suffix of a table is
-            then plain text, unless it is a .txt file with tabs, and is in UTF-16 or has the named columns.
+        version: see `DataSpec.reading_version`.
     """
 
     prompt_columns: tuple[str, ...] = ()
     answer_column: str = ""
     where: tuple[Condition, ...] = ()
     keep_secrets: bool = False
-    detects_tables: bool = True
+    version: Literal[1, 2] = 2
+
+    def for_run(self, manifest: Manifest) -> Self:
+        """These options with the rules by which the run has begun. Others would change its answers halfway."""
+        return replace(self, version=manifest.data.reading_version)
 
     @property
     def named_columns(self) -> set[str]:

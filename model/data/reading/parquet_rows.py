@@ -6,6 +6,7 @@ from typing import IO, Any
 from model.data.reading.arrow_values import ArrowValues
 from model.data.reading.columns import Row
 from model.data.reading.conversations import CONVERSATION_COLUMNS, MEDIA_COLUMNS, PAIR_COLUMNS
+from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport, UnusableFileError
 from protocol.errors import DataError
 from protocol.helpers.install_hints import require_package
@@ -19,12 +20,11 @@ def require_extra(package: str, purpose: str) -> None:
     require_package(package, extra="data", purpose=purpose, error=DataError)
 
 
-def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range, named: set[str]) -> Iterator[Row]:
+def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range, reading: ReadOptions) -> Iterator[Row]:
     """The rows of a file.
 
     Args:
         progress: `report.done_bytes` moves through this range.
-        named: the columns that the user has named, in lower case.
 
     Raises:
         UnusableFileError: the file is damaged.
@@ -43,11 +43,11 @@ def parquet_rows(file: IO[bytes], report: ReadReport, *, progress: range, named:
         columns = [
             column.name
             for column in table.schema_arrow
-            if column.name.lower() in named | PAIR_COLUMNS or not _is_media_or_date(column.type)
+            if column.name.lower() in reading.named_columns | PAIR_COLUMNS or not _is_media_or_date(column.type)
         ]
         if not CONVERSATION_COLUMNS.isdisjoint(table.schema_arrow.names):
             columns += sorted(MEDIA_COLUMNS.intersection(table.schema_arrow.names) - set(columns))
-        values = ArrowValues(table.schema_arrow)
+        values = ArrowValues(table.schema_arrow, reading)
         number = 0
         for group in range(table.num_row_groups):
             for batch in table.iter_batches(batch_size, [group], columns, use_threads=False):

@@ -86,7 +86,7 @@ def _documents(file: InputFile, report: ReadReport, reading: ReadOptions, office
         yield from read_text(StringIO(text), file.name, report, keep_secrets=reading.keep_secrets)
         return
     if suffix == ".parquet" or head_bytes.startswith(_PARQUET):
-        rows = _parquet_rows(file, chunks, report, start_bytes=start_bytes, named=reading.named_columns)
+        rows = _parquet_rows(file, chunks, report, start_bytes=start_bytes, reading=reading)
     elif suffix in RECORD_SUFFIXES:
         rows = _text_rows(file.name, chunks, report, suffix=suffix, head=head, reading=reading)
     else:
@@ -136,7 +136,7 @@ def _content_format(file: InputFile, head: str, head_bytes: bytes, reading: Read
     suffix = format_suffix(file.name)
     if suffix in (*DOCUMENT_SUFFIXES, ".ipynb") or head_bytes.startswith(_PARQUET):
         return ""
-    if not reading.detects_tables:
+    if reading.version == 1:
         has_tabs = [("\t" in line.strip()) for line in head.split("\n", 2)[:2]] == [True, True]
         is_meant = reading.answer_column or head_bytes.startswith(codecs.BOM_UTF16_LE)
         return ".tsv" if suffix == ".txt" and has_tabs and is_meant else ""
@@ -189,14 +189,14 @@ def _text_rows(
 
 
 def _parquet_rows(
-    file: InputFile, chunks: Iterator[bytes], report: ReadReport, *, start_bytes: int, named: set[str]
+    file: InputFile, chunks: Iterator[bytes], report: ReadReport, *, start_bytes: int, reading: ReadOptions
 ) -> Iterator[Row]:
     require_extra("pyarrow", f"reading {file.name!r}")
     if file.path is not None:
         with file.path.open("rb") as stored:
             if stored.read(4) == _PARQUET[:4]:
                 yield from parquet_rows(
-                    stored, report, progress=range(start_bytes, start_bytes + file.path.stat().st_size), named=named
+                    stored, report, progress=range(start_bytes, start_bytes + file.path.stat().st_size), reading=reading
                 )
                 return
     # The index of a parquet file is at its end, so a download or a compressed file is stored first.
@@ -209,4 +209,4 @@ def _parquet_rows(
             raise UnusableFileError(
                 f"no temporary copy is possible ({error.strerror}); set TMPDIR to a larger disk"
             ) from None
-        yield from parquet_rows(copy, report, progress=range(start_bytes, report.done_bytes), named=named)
+        yield from parquet_rows(copy, report, progress=range(start_bytes, report.done_bytes), reading=reading)

@@ -97,7 +97,7 @@ def note_no_columns(name: str, report: ReadReport, *, reading: ReadOptions) -> N
 
 def check_columns_were_read(reports: Iterable[ReadReport], *, reading: ReadOptions) -> None:
     """Raises DataError if the user has named columns, but all of the data is plain text."""
-    if reading.answer_column and reading.detects_tables and not any(report.has_columns for report in reports):
+    if reading.answer_column and reading.version > 1 and not any(report.has_columns for report in reports):
         raise DataError(
             f"the data is plain text, so it has no column {quote_name(reading.answer_column)}; if it is a table, write the "
             "names of its columns into its first line, and otherwise leave out --prompt-column and --answer-column"

@@ -234,7 +234,7 @@ def read_hub(name: str, report: ReadReport, *, reading: ReadOptions) -> Iterator
     """
     require_extra("datasets", f"reading {name} from the Hugging Face Hub")
     start_bytes = report.done_bytes - report.num_bytes
-    rows = _rows(name)
+    rows = _rows(name, reading)
     try:
         for document in read_records(rows, name, report, reading=reading, is_named=True):
             report.done_bytes = start_bytes + report.num_bytes
@@ -247,10 +247,10 @@ def read_hub(name: str, report: ReadReport, *, reading: ReadOptions) -> Iterator
         raise
 
 
-def _rows(name: str) -> Generator[Row]:
+def _rows(name: str, reading: ReadOptions) -> Generator[Row]:
     try:
         dataset = _open(name)
-        values = ArrowValues(dataset.features.arrow_schema if dataset.features else None)
+        values = ArrowValues(dataset.features.arrow_schema if dataset.features else None, reading)
         for number, row in enumerate(dataset, 1):
             yield number, values.restore(row)
     except UnusableFileError:

@@ -148,16 +148,6 @@ def test_several_ranks_train_long_sequences_like_one(
     assert together.summaries["a"].heldout_loss_end == pytest.approx(alone.summaries["a"].heldout_loss_end, abs=1e-3)
 
 
-@pytest.mark.slow
-def test_a_run_that_has_trained_a_table_as_plain_text_goes_on(short_run: Run, tmp_path: Path) -> None:
-    table = written(tmp_path / "a.txt", "Frage\tAntwort\n" + "".join(f"Wie {n}?\tSo {n}.\n" for n in range(200)))
-    swarm = VirtualSwarm(short_run, tmp_path)
-    swarm.train("a", local_data=table, max_rounds=1, reading=replace(DEFAULT_READING, detects_tables=False))
-    tokens = swarm.peers["a"].progress.tokens
-    swarm.train("a", local_data=table, max_rounds=2)
-    assert swarm.peers["a"].progress.tokens > tokens > 0
-
-
 def test_one_short_conversation_is_padded(short_run: Run, tmp_path: Path) -> None:
     swarm = VirtualSwarm(short_run, tmp_path)
     swarm.train("a", local_data=chats(tmp_path, [5]), max_rounds=1)

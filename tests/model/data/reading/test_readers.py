@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from bootstrap.creation.large_data import PartsJob
 from model.data.reading.options import DEFAULT_READING
 from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError, UserError
@@ -80,10 +79,7 @@ def test_named_columns_are_never_ignored_silently(tmp_path: Path) -> None:
         prepare(tmp_path, book, reading=replace(DEFAULT_READING, prompt_columns=("q",), answer_column="a"))
 
 
-def test_a_stored_run_reads_its_later_parts_like_its_first(tmp_path: Path) -> None:
+def test_the_first_version_of_the_rules_reads_a_table_in_a_text_file_as_text(tmp_path: Path) -> None:
     text = "Frage\tAntwort\nWie?\tSo.\nWo?\tDa.\n"
-    stored = '{"sources": [], "reading": {"answer_column": ""}, "max_chars": 0, "extents": [], "first_fraction": 0.1}'
-    job = PartsJob.model_validate_json(stored)
-    assert [*read_source(Source(str(written(tmp_path / "a.txt", text))), reading=job.reading)] == [text]
-    new = job.model_copy(update={"reading": DEFAULT_READING})
-    assert PartsJob.model_validate_json(new.model_dump_json()).reading == DEFAULT_READING
+    source = Source(str(written(tmp_path / "a.txt", text)))
+    assert [*read_source(source, reading=replace(DEFAULT_READING, version=1))] == [text]
