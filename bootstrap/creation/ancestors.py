@@ -114,9 +114,12 @@ class Ancestors:
                 self._doubts.append(f"its earlier {ancestor.name} has trained on local data")
                 continue
             try:
-                tokenizer_json = blobs_of(ancestor.folder).read(manifest.tokenizer_blob)
+                store = blobs_of(ancestor.folder)
+                tokenizer_json = store.read(manifest.tokenizer_blob)
                 earlier = run_encoder(manifest, Tokenizer.of_run(tokenizer_json, manifest.tokenizer))
-                candidates.compare(_shards(ancestor), eot_id=earlier.tokenizer.eot_id)
+                heldout = decode_tokens(store.read(BlobId(manifest.data.heldout)), manifest.model.vocab_size)
+                heldout = heldout[:0] if manifest.memorizes else heldout  # it is then a sample of the shards
+                candidates.compare(_shards(ancestor), heldout=heldout, eot_id=earlier.tokenizer.eot_id)
                 if not _gives_same_tokens(earlier, encoder, candidates.tokens()):
                     self._doubts.append(f"its earlier {ancestor.name} had another tokenizer or chat template")
             except UserError:

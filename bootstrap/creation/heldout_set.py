@@ -1,8 +1,9 @@
 """Chooses the held-out tokens of a new run: a public set for all peers, and a private one for the organiser."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -63,6 +64,7 @@ class HeldoutChooser:
         earlier_tokens: the size of the public set in the run that this one continues, or 0. It replaces the limit
             that follows from `run_tokens`, so that the same data gives the same set.
         untrained: `HeldoutCandidates.untrained` after the comparison with this run's ancestors; None if it has none.
+        held_out_before: the digests of the untrained conversations that an ancestor has held out.
         has_private: whether a private set can be stored.
     """
 
@@ -73,6 +75,7 @@ class HeldoutChooser:
     run_tokens: float
     earlier_tokens: int
     untrained: Mapping[bytes, int] | None
+    held_out_before: Collection[bytes]
     has_private: bool
 
     def choose(self) -> list[HeldoutPart]:
@@ -140,15 +143,13 @@ class HeldoutChooser:
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         requested = min(public + private, max_tokens)
         max_documents = heldout_limit(counts.num_conversations) if counts.is_chat else math.inf
-        # Trained documents are not replaced by others. Otherwise all examples that are new in this run could be held out.
-        chunks = hold_out(
-            self.file,
-            source.number,
-            requested,
-            max_tokens=max_tokens,
-            max_documents=max_documents,
-            among=self.untrained,
+        take = partial(
+            hold_out, self.file, source.number, requested, max_tokens=max_tokens, max_documents=max_documents
         )
+        chunks = take(among=self.untrained)
+        if self.held_out_before and len(kept := self._untrained_parts(chunks)) < len(chunks):
+            # Only what an ancestor has held out replaces trained documents. Otherwise all new examples could be held out.
+            chunks = take(among={*(chunk.digest for chunk in kept), *self.held_out_before})
         return self._split(self._untrained_parts(chunks), public)
 
     def _take(self, source: HeldoutSource, num_tokens: int, *, max_tokens: int) -> list[TokenChunk]:

@@ -91,6 +91,7 @@ class RunData:
         """Set it before `store`."""
         self._untrained: dict[bytes, int] | None = None
         """See `HeldoutChooser.untrained`."""
+        self._held_out_before = set[bytes]()
         self.stored_sequence_tokens = 0
         """Set by `store`. It exceeds the draft's length if a conversation is longer than those that were measured."""
         self._usual_tokens = 0
@@ -404,6 +405,7 @@ class RunData:
         )
         self.ancestors.compare(candidates, encoder)
         self._untrained = candidates.untrained
+        self._held_out_before = {digest for digest in candidates.held_out_before if candidates.untrained[digest]}
         if not candidates.are_all_untrained:
             self.notes.append(
                 f"Earlier training: examples that were trained in {self.ancestors.names} are not held out"
@@ -443,6 +445,7 @@ class RunData:
             run_tokens=run_tokens,
             earlier_tokens=self.ancestors.heldout_tokens(num_tokens),
             untrained=self._untrained,
+            held_out_before=self._held_out_before,
             has_private=has_private,
         )
         parts = iter(chooser.choose())

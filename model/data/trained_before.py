@@ -2,8 +2,9 @@
 
 As in overlap.py, only the candidates for the held-out set are indexed, and the shards are streamed past them.
 
-    a conversation   is trained if the shards have one of its samples, or one of its turns with the answer. Both are
-                     compared from the first question on, so another system prompt makes no new example.
+    a conversation   is trained if the shards have one of its samples, or one of its turns with the answer. Its first
+                     question suffices, unless that run has held it out too. All are compared from the first question on,
+                     so neither another system prompt nor a reworded answer makes a new example.
     a text           is trained if the shards have all of it. Otherwise it is trained from the first passage or ending that
                      they have, because a run may hold out only the beginning of a text.
 
@@ -66,7 +67,7 @@ class _Candidate(NamedTuple):
     Attributes:
         wholes: the hashes of a conversation's samples, or of a text. A beginning has none.
         parts: those of a conversation's turns, or of a text's passages.
-        endings: for a text, those from each position to its end.
+        endings: for a text, those from each position to its end. For a conversation, that of its first question.
     """
 
     chunk: TokenChunk
@@ -84,6 +85,7 @@ class HeldoutCandidates:
     Attributes:
         untrained: for the digest of each candidate, how many of its first tokens are in none of the compared shards.
             That is all or nothing of a conversation.
+        held_out_before: the digests of the conversations whose first question a compared run has held out.
         are_all_untrained: whether the comparisons have found nothing.
     """
 
@@ -93,6 +95,7 @@ class HeldoutCandidates:
         self._max_tokens = max_tokens
         self._groups = [group for source in sources for group in self._first_groups(source)]
         self.untrained = {one.chunk.digest: one.chunk.num_tokens for group in self._groups for one in group}
+        self.held_out_before = set[bytes]()
         self.are_all_untrained = True
 
     def tokens(self) -> Iterator[Tokens]:
@@ -100,11 +103,21 @@ class HeldoutCandidates:
         for group in self._groups:
             yield from map(without_mask, between_boundaries(self._read(group[0].chunk)))
 
-    def compare(self, shards: Iterable[Tokens], *, eot_id: int) -> None:
+    def compare(self, shards: Iterable[Tokens], *, heldout: Tokens, eot_id: int) -> None:
         """Update `untrained` with the shards of one run, in their order. `eot_id` ends each of its texts."""
         chats = [one for group in self._groups for one in group if one.chunk.is_conversation]
         texts = [one for group in self._groups for one in group if not one.chunk.is_conversation]
-        samples, turns, _ = _counters(chats)
+        samples, turns, questions = _counters(chats)
+        held = HashCounter([one.endings for one in chats])
+        held.add(_SpanHasher(heldout).suffixes(_answer_starts(heldout)))
+        self.held_out_before |= {one.chunk.digest for one in chats if held.counts(one.endings).any()}
+
+        def is_trained(chat: _Candidate) -> bool:
+            was_asked = _is_rare(questions.counts(chat.endings)) & (held.counts(chat.endings) == 0)
+            return bool(
+                samples.counts(chat.wholes).any() or _is_rare(turns.counts(chat.parts)).any() or was_asked.any()
+            )
+
         wholes, passages, endings = _counters(texts)
         rest = np.zeros(0, np.int16)
         for shard in shards:
@@ -112,6 +125,7 @@ class HeldoutCandidates:
                 hasher = _SpanHasher(shard)
                 samples.add(hasher.suffixes(np.flatnonzero(shard == boundary(shard.dtype))))
                 turns.add(hasher.suffixes(_answer_ends(shard)))
+                questions.add(hasher.suffixes(_answer_starts(shard)))
             if texts:
                 tokens = np.concatenate([rest, shard])  # a shard may end within a text
                 hasher = _SpanHasher(tokens)
@@ -123,7 +137,7 @@ class HeldoutCandidates:
         for group in self._groups:
             if not (first := group[0]).chunk.is_conversation:
                 self._limit(first, _first_trained(first, wholes=wholes, passages=passages, endings=endings))
-            elif any(samples.counts(one.wholes).any() or _is_rare(turns.counts(one.parts)).any() for one in group):
+            elif any(map(is_trained, group)):
                 for one in group:
                     self._limit(one, 0)
 
@@ -160,7 +174,8 @@ class HeldoutCandidates:
         samples = [(_SpanHasher(sample), sample) for sample in between_boundaries(self._read(chunk))]
         wholes = np.concatenate([hasher.between(start, np.array([len(sample)])) for hasher, sample in samples])
         turns = np.concatenate([hasher.between(start, _answer_ends(sample)) for hasher, sample in samples])
-        return _Candidate(chunk, wholes, turns, wholes[:0])
+        hasher, sample = samples[0]
+        return _Candidate(chunk, wholes, turns, hasher.between(start, _answer_starts(sample))[:1])
 
     def _read(self, chunk: TokenChunk) -> Tokens:
         return np.frombuffer(self._file.read(chunk), self._dtype)
@@ -172,6 +187,11 @@ def _counters(candidates: Sequence[_Candidate]) -> tuple[HashCounter, HashCounte
         HashCounter([one.parts for one in candidates]),
         HashCounter([one.endings for one in candidates]),
     )
+
+
+def _answer_starts(tokens: Tokens) -> _Positions:
+    """The first position of each run of trained tokens."""
+    return np.flatnonzero(np.diff((tokens >= 0).astype(np.int8), prepend=0) > 0)
 
 
 def _answer_ends(tokens: Tokens) -> _Positions:

@@ -114,6 +114,15 @@ def test_no_ancestor_has_trained_a_held_out_row_even_with_another_system_prompt(
     assert len(held_out(third)) < 20, "most of the 100 new rows are trained"
 
 
+def test_a_trained_question_with_a_reworded_answer_is_not_held_out(base: Path, tmp_path: Path) -> None:
+    parent = run_on(tmp_path, base, rows(0, 200))
+    reworded = rows(0, 200)
+    for row in reworded:
+        row["messages"][-1]["content"] = row["messages"][-1]["content"].upper()
+    child = run_on(tmp_path, exported(parent, tmp_path / "model"), reworded)
+    assert (held_out(child), child.lineage.doubt) == (held_out(parent), "")
+
+
 def test_memorized_rows_give_no_held_out_score(base: Path, tmp_path: Path) -> None:
     adapters = exported(run_on(tmp_path, base, rows(0, 150), memorize=True), tmp_path / "adapters", adapter=True)
     assert run_on(tmp_path, adapters, rows(0, 150)).manifest.evaluation_set == "training-set"
