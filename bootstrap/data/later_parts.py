@@ -6,6 +6,7 @@ The plan says how much is prepared, so a restarted node goes on with the next pa
 import asyncio
 import logging
 import math
+import shlex
 import threading
 from pathlib import Path
 
@@ -98,9 +99,10 @@ class LaterParts:
         try:
             return PartsJob.model_validate_json(path.read_bytes())
         except OSError, ValidationError:
+            weight = shlex.quote(f"{plan.datasets[0].name}:1")
             raise UserError(
                 f"{path} is missing or damaged; repeat the `llm-node init` of this run with another file name, or go on "
-                f"without the rest: llm-node amend --data {plan.datasets[0].name}:1"
+                f"without the rest: `llm-node amend --data {weight} --run {self._manifest.run_id[:12]}`"
             ) from None
 
     def _prepare(self, job: PartsJob, begin: float) -> tuple[DataPart | None, float, bool]:

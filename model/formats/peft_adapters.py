@@ -1,7 +1,7 @@
 """LoRA adapters in the format of `peft`: writes those of a run, and reads a folder of them to train them further.
 
-The file of weights has the `base_digest` of the weights on which the adapters were trained. It also has the size of
-their run's held-out set. Adapters of other programs lack both.
+The file of weights has the `base_digest` of the weights on which the adapters were trained. Adapters of other programs
+lack it.
 """
 
 import math

@@ -393,6 +393,7 @@ async def test_later_parts_wait_for_a_lost_job_and_keep_an_amended_length(
     moved = job.rename(tmp_path / "moved")
     async with swarm.organiser(), story():
         await eventually(lambda: "is missing or damaged" in caplog.text)
+        assert re.search("`llm-node amend --data .+:1 --run [0-9a-f]{12}`", caplog.text)
         swarm.controls().amend(AmendOptions(length=RunLength(tokens=99_000)))
         moved.rename(job)
         await swarm.until("organiser", "part_prepared", percent=100)
