@@ -278,6 +278,13 @@ def _streamed_forward(
     return output
 
 
+def _to_pinned_chunk(chunk: Tensor) -> Tensor:
+    if chunk.nbytes == _PINNED_CHUNK_BYTES:
+        return chunk.to("cpu", non_blocking=True)
+    pinned = torch.empty(_PINNED_CHUNK_BYTES // chunk.itemsize, dtype=chunk.dtype).pin_memory()
+    return pinned[: len(chunk)].copy_(chunk, non_blocking=True)
+
+
 class _OffloadedInput:
     """A contiguous tensor of a GPU, in pinned memory. It is copied on `stream`, so neither the CPU nor the GPU waits.
 
@@ -291,8 +298,7 @@ class _OffloadedInput:
         self._previous = previous
         self._prefetched: Tensor | None = None
         with self._copying(tensor) as chunks:
-            pin = functools.partial(torch.empty, _PINNED_CHUNK_BYTES, dtype=torch.uint8, pin_memory=True)
-            self._pinned = [pin().view(chunk.dtype)[: len(chunk)].copy_(chunk, non_blocking=True) for chunk in chunks]
+            self._pinned = [*map(_to_pinned_chunk, chunks)]
 
     def restore(self) -> Tensor:
         """The tensor on the GPU. This also prefetches the previous input, which the backward pass needs next."""
