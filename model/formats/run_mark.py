@@ -41,7 +41,7 @@ class RunMark(NamedTuple):
 
 
 def split_hash(data: DataSpec) -> str:
-    """Identifies a training set together with its held-out set. Only someone who has all examples can compute it."""
+    """A hash of the training set and the held-out set. It reveals no example, because computing it needs all of them."""
     return hashlib.sha256(f"{data.index} {data.heldout}".encode()).hexdigest()[:16]
 
 
