@@ -28,9 +28,9 @@ from node.checkpoints.approved import (
     with_current,
     write_approved,
 )
-from node.runtime.home import Home, blobs_of, kept_manifest, read_list
-from node.runtime.layout import RunFile
 from node.status.store import SeenRecord, stored_records
+from node.storage.home import Home, blobs_of, kept_manifest, read_list
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from node.runtime.layout import OrganiserFile
+from node.storage.layout import OrganiserFile
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.run.invitations import Invitation, Ticket

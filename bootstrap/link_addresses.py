@@ -4,11 +4,11 @@ import contextlib
 import json
 
 from bootstrap.controls import Controls
-from node.runtime.home import (
+from node.status.status_node import StatusNode
+from node.storage.home import (
     read_list,
 )
-from node.runtime.layout import RunFile
-from node.status.status_node import StatusNode
+from node.storage.layout import RunFile
 from protocol.helpers.state_files import write_state
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_behind_router, is_public, is_relayed, one_per_ip_version
 from protocol.run.invitation_link import MAX_ADDRESSES

@@ -30,10 +30,10 @@ from model.data.reading.local import data_paths
 from model.data.reading.readers import format_suffix
 from model.data.reading.report import ReadReport
 from model.formats.weights import decode_tensors
-from node.runtime.home import Home, keep_manifest, kept_manifest, manifest_fields
-from node.runtime.layout import RunFile, checkpoint_files, job_file, peer_folder
-from node.runtime.migrations import awaits_migration, is_other_format, request_hash
-from node.runtime.origin import RunOrigin, read_origin, write_origin
+from node.storage.home import Home, keep_manifest, kept_manifest, manifest_fields
+from node.storage.layout import RunFile, checkpoint_files, job_file, peer_folder
+from node.storage.migrations import awaits_migration, is_other_format, request_hash
+from node.storage.origin import RunOrigin, read_origin, write_origin
 from node.swarm.control_file import ControlFile
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import Identity, RunId, hold_identity

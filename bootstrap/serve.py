@@ -35,19 +35,19 @@ from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.timekeeper import Timekeeper
 from node.audits.auditor import Auditor
 from node.checkpoints.disk_check import repair_small_files
+from node.computing.compute import Compute, ThreadCompute
+from node.computing.device_choice import usable_device
 from node.data.initial_files import fetch_initial_files
 from node.events import EventLog
 from node.learners.script.custom_weights import fetch_custom_weights
-from node.runtime.compute import Compute, ThreadCompute
-from node.runtime.device_choice import usable_device
-from node.runtime.home import (
+from node.status.page_address import PageAddress
+from node.status.status_node import StatusNode
+from node.storage.home import (
     Home,
     blobs_of,
     read_list,
 )
-from node.runtime.layout import RunFile
-from node.status.page_address import PageAddress
-from node.status.status_node import StatusNode
+from node.storage.layout import RunFile
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import LocalResources

@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from model.hardware.devices import all_devices, all_gpus, best_device, can_form_cluster, gpu_model, is_cpu
 from model.training.memory_messages import shortage
+from node.computing.device_choice import usable_device
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.local import LocalCluster
 from node.learners.cluster.memory import ClusterEstimate
@@ -14,7 +15,6 @@ from node.learners.cluster.torchrun import torchrun_place
 from node.peer.memory_budget import fits_when_idle
 from node.peer.options import PeerOptions
 from node.pipeline.memory import estimate_type
-from node.runtime.device_choice import usable_device
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 

@@ -14,6 +14,7 @@ from model.training.initial_model import model_shapes
 from model.training.privacy import check_noise
 from node.checkpoints.disk_check import check_blobs, check_large_files, repair_small_files
 from node.choose_devices import choose_devices
+from node.computing.compute import ThreadCompute
 from node.events import EventLog
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import JoinRequest, enter_run
@@ -23,9 +24,8 @@ from node.peer.pausing import wait_for_quota
 from node.peer.peer import Participant
 from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
-from node.runtime.compute import ThreadCompute
-from node.runtime.home import Home, blobs_of, keep_manifest, read_list
-from node.runtime.layout import RunFile
+from node.storage.home import Home, blobs_of, keep_manifest, read_list
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import LocalResources
 from protocol.discovery.directory import validate_entry
 from protocol.helpers.state_files import write_state

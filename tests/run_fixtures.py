@@ -20,7 +20,7 @@ from protocol.run.manifest import Manifest, SyncSpec
 if TYPE_CHECKING:
     from model.data.shards import Tokens
     from node.learners.full_model_learner import FullModelLearner
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from tests.node.runs import Run
 
 _FOLDERS_WITH_STABLE_IDS = (

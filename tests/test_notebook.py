@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests import ROOT
 from tests.bootstrap.creation.prepared import pairs, write_records
 from tests.installing import BUILD_WARNINGS, VARIABLES, copy_of_sources

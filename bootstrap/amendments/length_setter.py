@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pydantic import TypeAdapter
 
 from bootstrap.amendments.length_change import Length, Reached, signed_worth, with_length
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.scaling import SwarmScaling, swarm_scaling
 from node.swarm.swarm_node import SwarmNode

@@ -27,8 +27,8 @@ from node.checkpoints.approved import (
     with_current,
     write_approved,
 )
+from node.computing.compute import Compute
 from node.peer.little_change import MEMORIZE_REMEDY, may_need_memorizing
-from node.runtime.compute import Compute
 from node.status.status_node import StatusNode
 from node.swarm.control_file import ControlFile
 from protocol.deadlines import URGENT_POLL_S

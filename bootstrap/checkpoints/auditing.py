@@ -16,7 +16,7 @@ from model.training.flat_parameters import writable_span
 from model.training.initial_model import model_shapes
 from node.audits.auditor import AuditWeights
 from node.audits.proof import AuditModel, audited_span
-from node.runtime.device_choice import Inference
+from node.computing.device_choice import Inference
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import CheckpointError
 from protocol.run.sizes import exchange_plan

@@ -16,7 +16,7 @@ from bootstrap.checkpoints.model_check import check_weights, full_model_loss, in
 from model.data.shards import Tokens
 from node.checkpoints.approved import KeptCheckpoint, read_approved
 from node.checkpoints.available_snapshots import lists
-from node.runtime.compute import Compute
+from node.computing.compute import Compute
 from node.status.status_node import StatusNode
 from protocol.run.choice import OWN_DATA_POLICY, Candidate, choose
 from protocol.run.invitations import is_organisers_peer

@@ -13,8 +13,8 @@ import math
 from collections.abc import Iterator
 from pathlib import Path
 
-from node.runtime.device_choice import InferenceDevice
-from node.runtime.home import peer_home
+from node.computing.device_choice import InferenceDevice
+from node.storage.home import peer_home
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import SwarmNode
 from protocol.errors import UserError

@@ -1,7 +1,7 @@
 """Loads a full model from the snapshots of its stages and measures its loss, on a node that does not train.
 
 The files of the snapshots and of the frozen weights are mapped into memory instead of being read. So the model
-may be larger than the machine's memory. node/runtime/device_choice.py places it. The loss is computed in fp32, because it
+may be larger than the machine's memory. node/computing/device_choice.py places it. The loss is computed in fp32, because it
 is printed, and compared with the losses that peers measure.
 """
 
@@ -18,8 +18,8 @@ from model.evaluate import LossSum
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import decode_stage, mapped_initial_model, mapped_model
 from model.training.memory_estimate import CHECKED_BATCH_TOKENS
+from node.computing.device_choice import Inference, InferenceDevice
 from node.learners.script.custom_weights import decode_snapshot
-from node.runtime.device_choice import Inference, InferenceDevice
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId

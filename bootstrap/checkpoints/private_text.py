@@ -5,10 +5,10 @@ import contextlib
 import numpy as np
 
 from model.data.shards import Tokens, decode_tokens
-from node.runtime.home import (
+from node.storage.home import (
     Home,
 )
-from node.runtime.layout import private_text_file
+from node.storage.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.helpers.state_files import load_state
 from protocol.identity import BlobId

@@ -23,11 +23,11 @@ from model.data.shards import decode_tokens
 from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
 from model.generate import generate
-from node.runtime.compute import Compute
-from node.runtime.device_choice import Inference, InferenceDevice
-from node.runtime.layout import RunFile
+from node.computing.compute import Compute
+from node.computing.device_choice import Inference, InferenceDevice
 from node.status.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, MAX_SAMPLE_SETS, Sample, SampleSet, SampleSets
 from node.status.status_node import StatusNode
+from node.storage.layout import RunFile
 from protocol.blobs.store import BlobStore
 from protocol.errors import LlmNodeError
 from protocol.helpers.state_files import load_state, write_state

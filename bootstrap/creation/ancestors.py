@@ -27,7 +27,7 @@ from model.data.trained_before import HeldoutCandidates
 from model.formats.huggingface import is_own_model
 from model.formats.run_mark import RunMark, read_mark, split_hash
 from node.data.data_blobs import list_blobs
-from node.runtime.home import Home, blobs_of, load_run
+from node.storage.home import Home, blobs_of, load_run
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import BlobId

@@ -7,8 +7,8 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from model.formats.run_mark import RunMark, read_mark, split_hash
-from node.runtime.layout import RunFile, base_path_file, lineage_file
-from node.runtime.private_files import find_private_file
+from node.storage.layout import RunFile, base_path_file, lineage_file
+from node.storage.private_files import find_private_file
 from protocol.errors import UserError
 from protocol.helpers.state_files import read_state, write_state
 from protocol.run.manifest import Manifest

@@ -75,8 +75,8 @@ from model.formats.pretrained_files import PretrainedFiles
 from model.formats.pretrained_tokenizer import read_adapter_tokenizer, read_tokenizer
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
-from node.runtime.home import Home
-from node.runtime.layout import base_path_file, job_file
+from node.storage.home import Home
+from node.storage.layout import base_path_file, job_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import has_controls

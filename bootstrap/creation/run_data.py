@@ -38,7 +38,7 @@ from model.data.shards import ShardIndex, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from model.data.tokenizer import Tokenizer
 from model.data.trained_before import HeldoutCandidates
-from node.runtime.layout import private_text_file
+from node.storage.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.safe_text import escaped

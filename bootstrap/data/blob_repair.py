@@ -21,7 +21,7 @@ from node.data.batches import MAX_SHARD_BYTES
 from node.data.data_blobs import data_blobs, list_blobs
 from node.data.lost_shards import pack_lost
 from node.data.run_files import fetch_run_file
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobStore

@@ -19,7 +19,7 @@ from bootstrap.creation.large_data import PartsJob
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength
 from node.data.data_blobs import current_plan
-from node.runtime.layout import job_file
+from node.storage.layout import job_file
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import RETRY_RARELY_S
 from protocol.errors import UserError

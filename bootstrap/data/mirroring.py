@@ -8,7 +8,7 @@ from pathlib import Path
 
 from bootstrap.controls import Controls
 from node.data.data_blobs import data_blobs
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.blobs.mirrors import fetch_leaf_list, write_for_mirror
 from protocol.blobs.store import MAX_BLOB_BYTES, BlobDamagedError
 from protocol.blobs.web import WebClient

@@ -11,8 +11,8 @@ from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress, SourceResult
 from model.data.reading.options import ReadOptions
 from node.data.data_blobs import current_plan
-from node.runtime.home import blobs_of
-from node.runtime.layout import job_file
+from node.storage.home import blobs_of
+from node.storage.layout import job_file
 from protocol.errors import UserError
 from protocol.run.data_plan import DataPlan, Dataset
 from protocol.run.manifest import Manifest

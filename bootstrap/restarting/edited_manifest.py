@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from node.data.data_blobs import blobs_of_plan
-from node.runtime.home import Home, kept_manifest
-from node.runtime.layout import OrganiserFile, private_files
+from node.storage.home import Home, kept_manifest
+from node.storage.layout import OrganiserFile, private_files
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError

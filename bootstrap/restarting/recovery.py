@@ -18,8 +18,8 @@ from bootstrap.controls import Controls
 from node.events import EventLog
 from node.peer.find_run import JoinRequest, find_manifest
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
 from node.status.status_node import StatusNode
+from node.storage.home import Home
 from node.swarm.control_gossip import exchange_control
 from protocol.deadlines import LONG_PATIENCE_S, SPREAD_S
 from protocol.errors import UserError

@@ -9,13 +9,13 @@ from bootstrap.creation.new_run import with_initial_state
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, is_draft
 from model.training.initial_model import model_shapes
 from node.data.shard_supply import listed_shards
-from node.runtime.home import (
+from node.storage.home import (
     Home,
     blobs_of,
     keep_manifest,
     kept_manifest,
 )
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import UserError

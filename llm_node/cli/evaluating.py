@@ -32,7 +32,7 @@ from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

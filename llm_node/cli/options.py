@@ -27,7 +27,7 @@ from protocol.run.manifest import MAX_AWAITED_PEERS
 from protocol.run.sync_methods import OUTER_METHODS
 
 if TYPE_CHECKING:
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
 IS_RESTART = "LLM_NODE_IS_RESTART"
 """Set in the environment when `join --follow` starts itself again. The owner may have changed its limits since the first start."""

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from bootstrap.creation.new_run import Drafts, RunRequest, make_run, run_data
 from llm_node.cli.reports.data_report import data_lines, progress_bar, source_warnings
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest import Manifest
 

@@ -15,7 +15,7 @@ from llm_node.doctor.run_access import RunNode
 from node.events import NodeEvent
 from node.limits.monitor import WIRE_OVERHEAD
 from node.peer.pausing import run_needs
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.units import rate
 from protocol.discovery.checkup import CHECKUP_PROTOCOL, WINDOW_S, CheckupReply, begin_checkup, measure_bytes_per_s
 from protocol.errors import LlmNodeError

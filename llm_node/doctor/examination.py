@@ -28,7 +28,7 @@ from llm_node.doctor.supervisor import CheckRequest
 from node.limits.monitor import LimitsMonitor
 from node.peer.find_run import JoinRequest
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from protocol.helpers.install_hints import repair_remedy
 from protocol.identity import Identity, is_identity_held

@@ -29,7 +29,7 @@ from node.limits.sensors import Sensors
 from node.peer.options import PeerOptions
 from node.peer.pausing import run_needs
 from node.pipeline.memory import estimate_type
-from node.runtime.home import OTHER_HOME, Home
+from node.storage.home import OTHER_HOME, Home
 from node.units import gibibytes, needed_gibibytes, size
 from protocol.errors import OutOfMemoryError, UserError
 from protocol.helpers.private_folders import why_never_private

@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 
 from llm_node.doctor.finding import Finding
 from node.peer.find_run import JoinRequest, choose_certificate
-from node.runtime.home import read_list
-from node.runtime.layout import RunFile
+from node.storage.home import read_list
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from node.units import duration

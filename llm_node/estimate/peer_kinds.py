@@ -7,8 +7,8 @@ from model.hardware.devices import TYPICAL_GPU, all_devices, num_cores
 from model.hardware.memory import free_on, memory_for_training
 from model.training.choose_precision import allow_triton
 from model.training.speed_trial import measure_speed
+from node.computing.device_choice import usable_device
 from node.data.traffic_estimate import SMALL_CPU_FLOPS
-from node.runtime.device_choice import usable_device
 from protocol.run.manifest import Manifest
 
 

@@ -15,10 +15,10 @@ from node.checkpoints.approved import current, of_round, read_approved
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.learners.script.custom_weights import decode_snapshot, initial_weights
 from node.rounds.divergence import LossHistory
-from node.runtime.home import blobs_of
-from node.runtime.layout import RunFile, peer_folder
 from node.status.reports import diverged_majority, trusted_reports
 from node.status.store import stored_records
+from node.storage.home import blobs_of
+from node.storage.layout import RunFile, peer_folder
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import CheckpointError, UserError

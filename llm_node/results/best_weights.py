@@ -14,9 +14,9 @@ from model.data.shards import decode_tokens
 from model.formats.checkpoint import load_newest
 from model.training.initial_model import mapped_model
 from node.checkpoints.approved import best, read_approved
-from node.runtime.device_choice import Inference, InferenceDevice
-from node.runtime.home import blobs_of
-from node.runtime.layout import RunFile
+from node.computing.device_choice import Inference, InferenceDevice
+from node.storage.home import blobs_of
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import BlobId

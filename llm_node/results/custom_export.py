@@ -7,7 +7,7 @@ from llm_node.results.export_folder import weights_fingerprint, write_folder
 from llm_node.results.export_options import ExportOptions
 from model.formats.weights import encode_weights, in_dtype
 from node.learners.script.shared_memory import RUNNING_STATISTICS
-from node.runtime.home import note_export
+from node.storage.home import note_export
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest

@@ -27,8 +27,8 @@ from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
-from node.runtime.device_choice import Inference, InferenceDevice
-from node.runtime.local_heldout import LocalHeldout, read_local_heldout
+from node.computing.device_choice import Inference, InferenceDevice
+from node.storage.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.identity import BlobId

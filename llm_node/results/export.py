@@ -51,7 +51,7 @@ from model.formats.pretrained_files import (
 from model.formats.tokenizer_files import with_run_tokens
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import auto_class, check_config, export_weights, published_layers
-from node.runtime.home import note_export
+from node.storage.home import note_export
 from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest

@@ -38,7 +38,7 @@ from model.formats.weights import decode_tensors
 from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.safe_text import printable
 

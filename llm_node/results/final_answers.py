@@ -18,7 +18,7 @@ from llm_node.results.examples import Example, ExampleQuestions, continue_texts
 from llm_node.results.forgetting import GeneralAnswers, GeneralQuiz
 from llm_node.results.scores import AnswerScore
 from llm_node.results.trained_model import TrainedModel
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 
 TRAINED_S = 60.0
 """The trained model's answers are cut off after this time."""

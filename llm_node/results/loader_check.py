@@ -19,7 +19,7 @@ from model.data.shards import between_boundaries
 from model.data.tokenizer import Tokenizer
 from model.formats.generation_settings import decodes_greedily, load_generation
 from model.formats.pretrained_tokenizer import LoadedTokenizer
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.errors import DataError
 
 _MAX_SAMPLES = 256

@@ -17,8 +17,8 @@ from model.data.system_prompt import default_prompt
 from model.formats.generation_settings import decodes_greedily, sampling_arguments
 from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
 from node.data.data_blobs import current_plan
-from node.runtime.home import blobs_of
 from node.status.credit import CreditSums, stored_history
+from node.storage.home import blobs_of
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.safe_text import printable, without_controls

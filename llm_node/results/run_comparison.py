@@ -20,7 +20,7 @@ from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.report import ReadReport
 from model.data.shards import between_boundaries
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.errors import UserError
 from protocol.identity import BlobId
 

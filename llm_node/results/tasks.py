@@ -15,7 +15,7 @@ from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
 from model.hardware.devices import all_devices, is_cpu
 from model.hardware.memory import free_memory_bytes, free_on
-from node.runtime.device_choice import InferenceDevice, usable_device
+from node.computing.device_choice import InferenceDevice, usable_device
 from node.units import gibibytes
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.install_hints import require_package

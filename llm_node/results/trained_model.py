@@ -26,10 +26,10 @@ from model.formats.pretrained_files import PretrainedFiles
 from model.generate import PromptCache, generate, generate_batch
 from model.training.initial_model import mapped_model
 from model.training.weight_files import other_parts
-from node.runtime.device_choice import Inference, InferenceDevice, usable_device
-from node.runtime.home import Home, blobs_of, load_run
-from node.runtime.layout import base_path_file
-from node.runtime.private_files import find_private_file
+from node.computing.device_choice import Inference, InferenceDevice, usable_device
+from node.storage.home import Home, blobs_of, load_run
+from node.storage.layout import base_path_file
+from node.storage.private_files import find_private_file
 from protocol.errors import UserError
 from protocol.helpers.state_files import read_state
 from protocol.identity import BlobId

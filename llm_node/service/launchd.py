@@ -5,7 +5,7 @@ import plistlib
 from pathlib import Path
 
 from llm_node.service.manager import RESTART_S, DeleteFile, Job, RunProgram, Step, StopNode, WriteFile, service_name
-from node.runtime.layout import HomeFile
+from node.storage.layout import HomeFile
 from protocol.errors import UserError
 
 _REMEDY = "this user must be logged in at the Mac's screen (docs/guides/always-on.md)"

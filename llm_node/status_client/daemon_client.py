@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 
 from llm_node.status_client.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import DeadlineError, NoWayError, PeerUnreachableError, StreamClosedError, UserError
 from protocol.identity import Identity
 from protocol.libp2p.addresses import PUBLIC_RELAYS, on_all_interfaces, relay_of

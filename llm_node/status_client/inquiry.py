@@ -4,8 +4,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from node.runtime.home import Home, load_run, read_certificate, read_list
-from node.runtime.layout import RunFile
+from node.storage.home import Home, load_run, read_certificate, read_list
+from node.storage.layout import RunFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_identity_held
 from protocol.libp2p.addresses import PUBLIC_RELAYS

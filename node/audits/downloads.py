@@ -11,7 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from node.data.run_files import fetch_run_file
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import fetch_blob

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 from pydantic import TypeAdapter
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.lease_dealer import is_leasable
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import GONE_AFTER_S

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from pydantic import BaseModel, ConfigDict, TypeAdapter
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, write_state

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from model.formats.checkpoint import check_older
 from node.limits.settings import repair_limits
-from node.runtime.home import Home
-from node.runtime.layout import HomeFile, RunFile, checkpoint_files
-from node.runtime.migrations import is_other_format
+from node.storage.home import Home
+from node.storage.layout import HomeFile, RunFile, checkpoint_files
+from node.storage.migrations import is_other_format
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import COPY_SUFFIX, repair_state

@@ -15,10 +15,10 @@ import json
 from pathlib import Path
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
+from node.computing.compute import Compute
 from node.data.disk_estimate import MAX_FULL_CHECKPOINT_WEIGHTS
 from node.events import EventLog
 from node.rounds.training_state import TrainingState
-from node.runtime.compute import Compute
 from protocol.deadlines import DAY_S, MAX_LOST_TRAINING_S
 from protocol.errors import CheckpointError, OutOfMemoryError, UserError
 from protocol.helpers.time_account import spending

@@ -19,7 +19,7 @@ from torch import Tensor
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from node.checkpoints.own_checkpoints import history_in, ledger_in, notes_to_save
 from node.rounds.learner import Learner
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.run_state import RunState
 from protocol.errors import CheckpointError
 from protocol.helpers.time_account import spending

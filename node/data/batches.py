@@ -34,7 +34,7 @@ from node.data.public_order import PublicOrder
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import PREFETCH_S, ShardSupply
 from node.data.work_unit_choice import WorkUnitChoice
-from node.runtime.local_heldout import LocalHeldout, write_local_heldout
+from node.storage.local_heldout import LocalHeldout, write_local_heldout
 from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode

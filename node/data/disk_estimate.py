@@ -17,8 +17,8 @@ from node.data.hub_conversion import max_scratch_bytes
 from node.data.hub_files import hub_size_factor
 from node.data.shard_supply import MAX_INDEX_BYTES, SPARE_DATA_BYTES, listed_shards, stored_shards_bytes
 from node.events import MAX_LOG_BYTES
-from node.runtime.home import MAX_STATUS_FILE_BYTES
-from node.runtime.layout import checkpoint_files
+from node.storage.home import MAX_STATUS_FILE_BYTES
+from node.storage.layout import checkpoint_files
 from node.units import size
 from protocol.blobs.store import LEAF_BYTES, BlobStore
 from protocol.errors import UserError

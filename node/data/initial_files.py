@@ -10,7 +10,7 @@ from model.training.initial_model import on_meta_device
 from node.data.hub_conversion import convert_from_hub, missing_initial_bytes
 from node.data.hub_files import hub_size_factor, public_weight_files
 from node.data.run_files import fetch_run_file
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from node.units import size
 from protocol.blobs.web import NotServedError, WebClient

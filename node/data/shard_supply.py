@@ -13,7 +13,7 @@ from functools import partial
 
 from model.data.shards import ShardIndex, token_dtype
 from node.events import EventLog
-from node.runtime.pins import Pins
+from node.storage.pins import Pins
 from node.swarm.progress import DataShortage
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.deadlines import RETRY_LATER_S, RETRY_SOON_S

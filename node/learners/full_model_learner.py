@@ -22,12 +22,12 @@ from model.training.privacy import PrivacyAccount
 from model.training.trainer import FullModelTrainer, StepStats
 from node.audits.proof import AuditModel, audited_span
 from node.audits.prover import Prover
+from node.computing.compute import Compute
 from node.data.batches import BatchSource
 from node.events import EventLog
 from node.learners.own_site import OwnSite
 from node.learners.training_started import report_training
 from node.rounds.learner import HeldoutLoss, Learner, OnLoss
-from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.errors import UserError, is_out_of_memory
 from protocol.helpers.time_account import spending

@@ -20,7 +20,7 @@ from node.limits.own_pause import paused_until_s
 from node.limits.schedule import is_scheduled
 from node.limits.sensors import Sensors
 from node.limits.settings import BYTES_PER_MBIT, read_limits, repair_limits
-from node.runtime.home import Home
+from node.storage.home import Home
 from node.units import duration, size
 from protocol.errors import UserError
 from protocol.helpers.changes import Changes

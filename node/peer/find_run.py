@@ -14,9 +14,9 @@ from pathlib import Path
 
 from node.events import EventLog
 from node.peer.options import PeerOptions
-from node.runtime.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
-from node.runtime.layout import HomeFile, RunFile
-from node.runtime.migrations import migrate_run
+from node.storage.home import Home, keep_certificate, kept_manifest, read_certificate, read_list
+from node.storage.layout import HomeFile, RunFile
+from node.storage.migrations import migrate_run
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from protocol.deadlines import LONG_PATIENCE_S, PING_S, RETRY_SOON_S

@@ -17,6 +17,7 @@ from model.training.recipe import Recipe
 from model.training.weight_files import WeightFiles
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.prover import Prover
+from node.computing.compute import release_freed_memory
 from node.data.batches import BatchSource, LocalSource
 from node.data.initial_files import fetch_initial_files
 from node.learners.cluster.cluster_backend import ClusterBackend
@@ -28,9 +29,8 @@ from node.peer.language_model_workload import LanguageModelWorkload
 from node.peer.lifecycle import Lifecycle
 from node.peer.options import PeerOptions
 from node.rounds.learner import Learner
-from node.runtime.compute import release_freed_memory
-from node.runtime.layout import RunFile
 from node.status.status_node import StatusNode
+from node.storage.layout import RunFile
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from node.units import gibibytes, size

@@ -19,9 +19,9 @@ from model.hardware.wsl import ram_remedy
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_messages import shortage
 from model.training.memory_policy import all_optimizations, cheapest_optimizations
+from node.computing.compute import Compute, release_freed_memory
 from node.limits.monitor import Pause
 from node.peer.options import PeerOptions
-from node.runtime.compute import Compute, release_freed_memory
 from protocol.deadlines import FORGET_FAILURE_S, REFRESH_S, RETRY_LATER_S
 from protocol.errors import OutOfMemoryError
 from protocol.run.manifest import Manifest

@@ -5,8 +5,8 @@ import logging
 
 from node.events import EventLog
 from node.peer.stored_runs import StoredRun, stored_run, stored_runs
-from node.runtime.home import Home
-from node.runtime.migrations import is_other_format, migrate_home
+from node.storage.home import Home
+from node.storage.migrations import is_other_format, migrate_home
 from node.units import size
 from protocol.errors import UserError
 from protocol.identity import Identity, PeerId, RunId, hold_identity

@@ -13,8 +13,8 @@ from model.training.trainer import FullModelTrainer
 from node.learners.cluster.commands import Cluster
 from node.learners.cluster.memory import ClusterEstimate
 from node.learners.script.channel import ScriptChannel
-from node.runtime.home import Home
 from node.status.page_address import PageAddress
+from node.storage.home import Home
 from protocol.run.manifest import Manifest
 
 

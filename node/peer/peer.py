@@ -16,6 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import replace
 
+from node.computing.compute import Compute, out_of_memory_cause, release_freed_memory
 from node.data.disk_estimate import blob_budget_bytes, check_free_disk
 from node.events import NodeEvent
 from node.limits.monitor import LimitsMonitor
@@ -32,7 +33,6 @@ from node.peer.training_phase import TrainingPhase
 from node.peer.waiting import Waiting
 from node.peer.workload import Workload
 from node.rounds.learner import Learner
-from node.runtime.compute import Compute, out_of_memory_cause, release_freed_memory
 from node.status.status_node import StatusNode
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from node.runtime.home import Home, blobs_of, manifest_fields
-from node.runtime.layout import RunFile
-from node.runtime.private_files import keys_of_drafts
+from node.storage.home import Home, blobs_of, manifest_fields
+from node.storage.layout import RunFile
+from node.storage.private_files import keys_of_drafts
 from protocol.helpers.state_files import read_state
 from protocol.identity import PeerId
 

@@ -13,6 +13,7 @@ from node.checkpoints.own_checkpoints import Checkpoints
 from node.checkpoints.sharing import Sharing
 from node.checkpoints.snapshots import Snapshots
 from node.checkpoints.spare_weights import SpareWeights
+from node.computing.compute import out_of_memory_cause
 from node.peer.ending import Ending, RunOutcome, report_end
 from node.peer.ending_machine import EndingStep
 from node.peer.ending_storage import EndingStorage
@@ -25,8 +26,7 @@ from node.rounds.divergence import LossHistory, report_divergence
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
 from node.rounds.training_state import TrainingState
-from node.runtime.compute import out_of_memory_cause
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback
 from protocol.deadlines import RETRY_S

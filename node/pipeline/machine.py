@@ -19,6 +19,7 @@ from model.formats.checkpoint import LoadedCheckpoint, load_newest
 from node.checkpoints.available_snapshots import max_lag
 from node.checkpoints.joining import ended_run_error
 from node.checkpoints.own_checkpoints import history_in, ledger_in
+from node.computing.compute import Compute, release_freed_memory
 from node.data.initial_files import fetch_initial_files
 from node.limits.monitor import LimitsMonitor
 from node.peer.language_model_workload import LanguageModelWorkload
@@ -46,8 +47,7 @@ from node.pipeline.planning.placement import backup_stages, fitting, plan_placem
 from node.pipeline.planning.swarm_costs import measured_flops
 from node.pipeline.stage_backup import StageBackup
 from node.pipeline.stage_peer import StageJob, StagePeer
-from node.runtime.compute import Compute, release_freed_memory
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.missing_stages import held_stages_text, missing_stages_text
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore

@@ -15,7 +15,7 @@ from pydantic import BaseModel
 from node.events import peer_name
 from node.pipeline.controller import ControllerState, MachineView
 from node.pipeline.stage_backup import ask_for_copy, listed_snapshots
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import MACHINE_SILENCE_S, MAX_LOST_TRAINING_S, NEXT_RECORD_S
 from protocol.helpers.state_files import load_state, write_state

@@ -17,8 +17,8 @@ from model.training.flat_parameters import FlatWeights
 from model.training.initial_model import decode_stage, model_shapes
 from node.checkpoints.own_checkpoints import end_in, history_in, ledger_in
 from node.checkpoints.snapshots import report_refused_snapshot
-from node.runtime.compute import Compute
-from node.runtime.layout import RunFile
+from node.computing.compute import Compute
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import SwarmNode
 from protocol.deadlines import QUICK_REPLY_S
 from protocol.errors import CheckpointError, LlmNodeError, TransportError, UserError

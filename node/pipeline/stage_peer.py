@@ -29,7 +29,7 @@ from node.pipeline.stage_rounds import StageRounds
 from node.pipeline.stage_timetable import StageTimetable
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from node.swarm.session import Session
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.errors import TransportError, UserError

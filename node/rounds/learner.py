@@ -20,10 +20,10 @@ from averaging.config import DEFAULT_CONFIG, SITES_CONFIG
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
+from node.computing.compute import Compute
 from node.events import EventLog
 from node.rounds.training_state import TrainingState
-from node.runtime.compute import Compute
-from node.runtime.local_heldout import LocalHeldout
+from node.storage.local_heldout import LocalHeldout
 from protocol.errors import UserError
 from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan

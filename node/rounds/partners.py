@@ -13,9 +13,9 @@ from averaging.config import DEFAULT_CONFIG
 from averaging.partner_pool import ExchangeLimits
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from averaging.transfer import ExchangeResult
+from node.computing.compute import Compute
 from node.events import EventLog, peer_name
 from node.rounds.training_state import TrainingState
-from node.runtime.compute import Compute
 from node.swarm.run_state import RunState
 from protocol.identity import Identity, PeerId
 from protocol.run.cut_off import MAX_PERIODS_WITHOUT_AVERAGE

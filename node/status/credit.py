@@ -6,12 +6,12 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from node.runtime.layout import RunFile
 from node.status.document import MAX_CONTRIBUTORS, Contributor
 from node.status.former_peers import ContributorKey
 from node.status.machines import SeenMachine, fold_machines
 from node.status.store import StatusStore
 from node.status.totals import SavedTotals, Totals, merge_contributors
+from node.storage.layout import RunFile
 from protocol.identity import PeerId
 from protocol.run.membership import why_no_audits
 from protocol.run.records import PeerRecord, TrainerRecord, reads_data

@@ -10,7 +10,6 @@ import contextlib
 import math
 from collections.abc import AsyncIterator
 
-from node.runtime.layout import RunFile
 from node.status.credit import CreditSums, note_progress
 from node.status.document import (
     Curve,
@@ -29,6 +28,7 @@ from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from node.status.totals import RunProgress
 from node.status.web import serve_web
+from node.storage.layout import RunFile
 from node.swarm.announcement import Announcement
 from node.swarm.swarm_node import HeartbeatCallback, LocalResources, SwarmNode
 from protocol.deadlines import FORGET_AFTER_S, LONG_PATIENCE_S, SURVEY_S

@@ -22,11 +22,11 @@ from typing import NamedTuple, Self
 
 from pydantic import TypeAdapter
 
-from node.runtime.home import MAX_STATUS_FILE_BYTES
-from node.runtime.layout import RunFile
 from node.status.document import MAX_EXCHANGES
 from node.status.former_peers import FormerPeers
 from node.status.totals import SavedTotals
+from node.storage.home import MAX_STATUS_FILE_BYTES
+from node.storage.layout import RunFile
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.discovery.directory import is_newer_record
 from protocol.errors import UserError, one_line

@@ -9,7 +9,7 @@ import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.errors import UserError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import Identity

@@ -8,8 +8,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.computing.compute import Compute
 from node.events import EventLog
-from node.runtime.compute import Compute
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.round_clock import RoundClock

@@ -25,9 +25,9 @@ from typing import Any
 
 from averaging.defence.reputations import Reputations
 from node.events import EventLog
-from node.runtime.home import keep_local_addresses
-from node.runtime.layout import RunFile
-from node.runtime.pins import Pins
+from node.storage.home import keep_local_addresses
+from node.storage.layout import RunFile
+from node.storage.pins import Pins
 from node.swarm.amendment_list import AmendmentWatch
 from node.swarm.announcement import Announcement
 from node.swarm.census import Surveyor

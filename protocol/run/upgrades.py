@@ -1,7 +1,7 @@
 """Gives the fields of older formats today's meaning, for what is never rewritten: signed documents and checkpoints.
 
 The functions are pure, and are called once, before validation. So all other code knows only today's format. The small
-files of a home are rewritten instead (node/runtime/migrations.py). tests/stored has homes of each format.
+files of a home are rewritten instead (node/storage/migrations.py). tests/stored has homes of each format.
 
 A manifest leaves out the fields that have their defaults, so a default never changes. Give new runs another value in
 bootstrap/creation instead.

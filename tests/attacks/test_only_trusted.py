@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from bootstrap.controls import Controls
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import ProtocolError, UserError
 from protocol.run.membership import Membership
 from protocol.run.run_facts import RunFacts

@@ -9,7 +9,7 @@ import pytest
 from node.events import EventLog
 from node.join import join
 from node.peer.options import PeerOptions
-from node.runtime.home import Home, blobs_of
+from node.storage.home import Home, blobs_of
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.identity import BlobId, RunId
 from protocol.libp2p.process import DaemonConfig

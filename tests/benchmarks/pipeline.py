@@ -32,7 +32,7 @@ import torch
 from model.formats.checkpoint import load_newest
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
-from node.runtime.home import kept_manifest
+from node.storage.home import kept_manifest
 from tests import ROOT
 from tests.benchmarks.clock_runs.commands import Command
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages

@@ -42,7 +42,7 @@ from model.formats.hub_download import download_small_files
 from model.training.device_backend import DeviceBackend
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe import Recipe
-from node.runtime.compute import release_freed_memory, reuse_freed_memory
+from node.computing.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.run.manifest_file import manifest_from_toml
 from tests import ROOT

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from bootstrap.serve import ServeOptions, serve_run
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig

@@ -15,7 +15,7 @@ from bootstrap.data.more_data import prepare_more
 from llm_node.results.trained_model import load_trained
 from model.data.reading.options import DEFAULT_READING
 from node.checkpoints.approved import KeptCheckpoint, read_approved
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket

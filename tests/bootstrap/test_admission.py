@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.errors import UserError
 from protocol.identity import RunId
 from protocol.run.invitation_link import InvitationLink

@@ -13,7 +13,7 @@ from bootstrap.controls import Controls
 from bootstrap.reach import ReachWatch, RelayContact, relay_command
 from bootstrap.restarting.run_opening import read_manifest
 from bootstrap.serve import ServeOptions, serve_run
-from node.runtime.home import Home, blobs_of
+from node.storage.home import Home, blobs_of
 from node.swarm.announcement import Announcement
 from node.swarm.progress import Progress
 from node.swarm.swarm_node import LocalResources, SwarmNode

@@ -17,9 +17,9 @@ from bootstrap.creation.run_sources import run_sources
 from bootstrap.saved_run import IfChanged, WantedRun, continue_or_begin, earlier_name, wanted_by_train
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
-from node.runtime.home import Home, kept_manifest
-from node.runtime.layout import RunFile, job_file, peer_folder
-from node.runtime.origin import RunOrigin
+from node.storage.home import Home, kept_manifest
+from node.storage.layout import RunFile, job_file, peer_folder
+from node.storage.origin import RunOrigin
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity

@@ -14,10 +14,10 @@ from bootstrap.serve import ServeOptions, serve_run
 from bootstrap.status.join_instructions import JoinInstructionsKeeper
 from bootstrap.status.swarm_watch import SwarmWatch
 from bootstrap.status.wandb_log import WandbLog
-from node.runtime.home import Home
-from node.runtime.layout import private_text_file
 from node.status.document import EndingStatus, notice
 from node.status.notices import NO_AUDITS
+from node.storage.home import Home
+from node.storage.layout import private_text_file
 from protocol.errors import UserError
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig

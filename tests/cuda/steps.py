@@ -40,7 +40,7 @@ from model.training.memory_policy import best_micro_batch_size, cheapest_optimiz
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
 from model.training.weight_files import WeightFiles
-from node.runtime.compute import release_freed_memory
+from node.computing.compute import release_freed_memory
 from protocol.helpers.private_folders import use_private_compile_cache
 from protocol.run.manifest import InitialStateSpec, Manifest, PretrainedSpec
 from protocol.run.step_rule import StepConditions

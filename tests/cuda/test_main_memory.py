@@ -25,8 +25,8 @@ from model.training.device_backend import DeviceBackend
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.trainer import FullModelTrainer
+from node.computing.compute import release_freed_memory, reuse_freed_memory
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.compute import release_freed_memory, reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from tests.cuda.stub import RTX_4090
 from tests.node.pipeline.records import peer_id

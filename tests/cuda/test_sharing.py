@@ -14,8 +14,8 @@ from model.architectures.layers.precision import DTYPES, FP32, Precision
 from model.generate import generate
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import GPU_CONTEXT_BYTES
-from node.runtime.compute import release_freed_memory
-from node.runtime.device_choice import Inference, InferenceDevice
+from node.computing.compute import release_freed_memory
+from node.computing.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import Case, manifest_of, take_steps, without_values, without_weights
 from tests.cuda.stub import RTX_3060, T4
 
@@ -37,7 +37,7 @@ def check_beside_peer(case: Case, folder: Path) -> str:
         for is_shared, precision in [(True, Precision(DTYPES[case.dtype])), (True, FP32), (False, FP32)]:
             device = InferenceDevice("cuda", is_shared=is_shared)
             torch.cuda.reset_peak_memory_stats()
-            with mock.patch("node.runtime.device_choice.inference_precision", return_value=precision):
+            with mock.patch("node.computing.device_choice.inference_precision", return_value=precision):
                 initial_loss(manifest, mock.Mock(), tokens, device)
                 sampler = Inference(manifest, mapped_initial_model(manifest, mock.Mock()), device, generates=True)
                 sampler.run(

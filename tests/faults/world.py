@@ -20,15 +20,15 @@ from bootstrap.serve import ServeOptions, serve
 from llm_node.results.assemble import assemble, choose_checkpoint, weights_in_checkpoint
 from model.data.reading.options import DEFAULT_READING
 from node.checkpoints.approved import read_approved
+from node.computing.compute import Compute
 from node.events import EventLog, NodeEvent
 from node.limits import own_pause
 from node.limits.monitor import LimitsMonitor
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.pipeline.machine import new_peer
-from node.runtime.compute import Compute
-from node.runtime.home import Home, blobs_of, keep_manifest
 from node.status.sites import ALL_SPENT
+from node.storage.home import Home, blobs_of, keep_manifest
 from node.swarm.control_file import ControlFile
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import DAY_S

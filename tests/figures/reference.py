@@ -13,7 +13,7 @@ import llm_node
 from llm_node.cli.app import app
 from llm_node.cli.commands.join import ENVIRONMENT_PREFIX
 from llm_node.cli.help import option_sections, usage
-from node.runtime import layout
+from node.storage import layout
 from protocol.run.manifest import InnerSpec, ModelSpec, PipelineSpec, Section, SyncSpec
 from tests import ROOT
 

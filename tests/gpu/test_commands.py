@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import on

@@ -21,10 +21,10 @@ from model.training import step_results
 from model.training.adapter_check import small_layer, surviving_fraction
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.recipe_trial import RecipeTrial
+from node.computing.compute import release_freed_memory
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.runtime.compute import release_freed_memory
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, learner_with, loss_of, recipe_for

@@ -16,10 +16,10 @@ from llm_node.results.trained_model import Sampling, load_trained
 from model.architectures.streaming import frozen_matrices, place
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
+from node.computing.device_choice import Inference, InferenceDevice
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.runtime.device_choice import Inference, InferenceDevice
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.blobs.store import BlobStore
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
@@ -74,7 +74,7 @@ def test_near_ties_are_decided_in_fp32_and_only_fp16_uploads_again(gpu: Gpu, cha
     prompts = [[token, 6] for token in range(5, 37)]
     expected = trained.answer_all(prompts, Sampling(max_tokens=4), deadline_s=float("inf"))
     on_gpu = replace(trained, device=gpu.kind)
-    with equally_fast_dtypes(), mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+    with equally_fast_dtypes(), mock.patch("node.computing.device_choice.place", wraps=place) as uploads:
         assert on_gpu.answer_all(prompts, Sampling(max_tokens=4), deadline_s=float("inf")) == expected
     assert uploads.call_count == (1 if gpu.spec.has_bf16 else 2)
 
@@ -99,7 +99,7 @@ def test_an_overflow_in_fp16_is_computed_again_in_fp32(gpu: Gpu, tmp_path: Path,
 @in_own_process
 def test_chat_uploads_the_model_once(gpu: Gpu, chat_home: Home) -> None:
     chat = Chat(load_trained(chat_home, None, device=gpu.kind), Sampling(max_tokens=4))
-    with contextlib.closing(chat), mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+    with contextlib.closing(chat), mock.patch("node.computing.device_choice.place", wraps=place) as uploads:
         next(chat.ask("Zebra a"))  # as after Ctrl-C
         assert all(answer_of(chat, "Again") for _ in range(2))
     assert uploads.call_count == 1
@@ -160,7 +160,7 @@ def test_a_growing_conversation_streams_layers_only_when_it_needs_their_memory(g
     needed_bytes = estimate.inference_bytes(trained.model, num_streamed=0, num_tokens=1000, generates=True)
     gpu.meter.foreign_bytes = gpu.spec.memory_bytes - int(1.5 * needed_bytes)
     generator = trained.generator()
-    with mock.patch("node.runtime.device_choice.place", wraps=place) as uploads:
+    with mock.patch("node.computing.device_choice.place", wraps=place) as uploads:
         for num_tokens in (900, 1000, 10_000, 11_000):
             next(generator.stream(lambda model: iter([1]), num_tokens=num_tokens))
     assert [call.kwargs["num_streamed"] for call in uploads.call_args_list] == [0, len(trained.model.layers)]

@@ -16,10 +16,10 @@ from model.training.initial_model import model_shapes
 from model.training.memory_estimate import MemoryEstimate
 from model.training.optimizer_table import FULL_FINE_TUNING_OPTIMIZER
 from model.training.recipe import Recipe
+from node.computing.compute import release_freed_memory
 from node.peer.memory_budget import when_idle
 from node.pipeline.advice import suitable_split
 from node.pipeline.passes.stage_trainer import StageTrainer
-from node.runtime.compute import release_freed_memory
 from protocol.run.manifest import Manifest
 from protocol.run.records import MachineNote
 from protocol.run.stages import pack_stages

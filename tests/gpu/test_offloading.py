@@ -19,8 +19,8 @@ from model.training.memory_policy import cheapest_optimizations
 from model.training.offloading import _GradientCollector
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
+from node.computing.compute import release_freed_memory
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.compute import release_freed_memory
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, learner_with, loss_of, recipe_for, train, train_a_round_together

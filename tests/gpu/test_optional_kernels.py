@@ -13,9 +13,9 @@ import torch
 from transformers.integrations import hub_kernels
 
 from model.architectures.layers.precision import Precision
+from node.computing.device_choice import Inference, InferenceDevice
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.runtime.device_choice import Inference, InferenceDevice
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on

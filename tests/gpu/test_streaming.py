@@ -14,7 +14,7 @@ from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_messages import shortage
 from model.training.memory_policy import best_micro_batch_size, cheapest_optimizations
 from model.training.recipe import Recipe
-from node.runtime.device_choice import Inference, InferenceDevice
+from node.computing.device_choice import Inference, InferenceDevice
 from tests.cuda.steps import FREE_HOST_BYTES, large_run, without_weights
 from tests.families.publishing import to_mxfp4
 from tests.gpu.copies import CopyCounter, without_prefetch_thread
@@ -175,7 +175,7 @@ def test_inference_streams_the_layers_that_do_not_fit(gpu: Gpu, four_layers: Run
     signed, store = changed(four_layers, inner__lora_rank=rank)
     model = mapped_initial_model(signed.manifest, store)
     free_bytes = MemoryEstimate(signed.manifest, device=gpu.device).inference_bytes(model, num_streamed=3, num_tokens=8)
-    with mock.patch("node.runtime.device_choice.free_on", return_value=free_bytes):
+    with mock.patch("node.computing.device_choice.free_on", return_value=free_bytes):
         copied = Inference(signed.manifest, model, InferenceDevice(), needs_fp32=True).run(
             lambda copy: copy, num_tokens=8
         )

@@ -9,7 +9,7 @@ import torch
 from model.architectures.activation_memory import mask_bytes
 from model.architectures.streaming import place, shallow_copy
 from model.formats.checkpoint import load_newest, save_checkpoint
-from node.runtime.compute import release_freed_memory
+from node.computing.compute import release_freed_memory
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import CPU, learner_on, loss_of, stage_learner_on, train, train_a_round_together

@@ -17,7 +17,7 @@ from unittest import mock
 from torch import Tensor
 
 from model.training.device_backend import DeviceBackend
-from node.runtime.compute import reuse_freed_memory
+from node.computing.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.errors import LlmNodeError, UserError, first_leaf, is_out_of_memory
 from protocol.helpers.child_main import receive, reply, set_limits

@@ -18,9 +18,9 @@ from llm_node.cli.help import option_sections
 from llm_node.doctor.finding import Finding
 from node.peer.summary import Summary
 from node.pipeline.planning.problem import Case
-from node.runtime.home import Home
 from node.status.document import StatusDocument
 from node.status.web import serve_web
+from node.storage.home import Home
 from protocol.run.sync_methods import OUTER_METHODS
 from tests.figures.reference import SETTABLE, choices, command_contexts, join_variables
 from tests.llm_node.cli.runner import done

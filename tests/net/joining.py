@@ -19,7 +19,7 @@ from pathlib import Path
 
 import psutil
 
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.identity import Identity
 from tests.net.internet import HostKind, Internet
 from tests.net.process import Event, Fork, NodeProcess, command_line, has_averaged, main_with_pauses

@@ -45,7 +45,7 @@ def environment(temporary: Path) -> dict[str, str]:
 
 
 AT_NORMAL_PRIORITY = (
-    "from node.runtime import compute; compute.NICENESS = 0; from llm_node.__main__ import main; main()"
+    "from node.computing import compute; compute.NICENESS = 0; from llm_node.__main__ import main; main()"
 )
 """At its usual low priority, a trainer gets only a tenth as much CPU time as each of the other test processes."""
 PAUSE_S = 0.2

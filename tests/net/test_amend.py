@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from node.data.data_blobs import data_blobs
-from node.runtime.home import Home, blobs_of, load_run
+from node.storage.home import Home, blobs_of, load_run
 from node.swarm.control_file import ControlFile
 from tests.bootstrap.stories import write_texts
 from tests.net.process import has_averaged

@@ -12,8 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime.home import Home
 from node.status.document import serve_status
+from node.storage.home import Home
 from protocol.discovery.checkup import Checkups
 from protocol.identity import Identity
 from protocol.libp2p.addresses import PUBLIC_RELAYS

@@ -21,7 +21,7 @@ import torch
 
 from model.formats.weights import decode_weights
 from model.training.initial_model import initial_model
-from node.runtime.home import Home, load_run
+from node.storage.home import Home, load_run
 from protocol.identity import Identity
 from protocol.libp2p.process import DaemonConfig
 from protocol.libp2p.transport import Libp2pTransport

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime import compute
+from node.computing import compute
 from protocol.run.manifest_file import manifest_from_toml
 from tests.net.namespaces import Namespaces, obstacle
 from tests.net.process import has_averaged, main_with_pauses

@@ -9,7 +9,7 @@ from node.events import EventLog
 from node.join import _remember_run
 from node.learners.full_model_learner import FullModelLearner
 from node.peer.old_runs import remove_old_runs
-from node.runtime.home import Home, blobs_of, keep_manifest
+from node.storage.home import Home, blobs_of, keep_manifest
 from protocol.identity import Identity, RunId
 from protocol.run.signed_manifest import SignedManifest
 from tests.node.runs import Run

@@ -31,8 +31,8 @@ from node.limits.own_pause import pause
 from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
-from node.runtime.home import Home, load_run
-from node.runtime.layout import RunFile
+from node.storage.home import Home, load_run
+from node.storage.layout import RunFile
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore
 from protocol.discovery.directory import validate_entry

@@ -9,7 +9,7 @@ import pytest
 from node.events import EventLog
 from node.join import _remember_run, join
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from protocol.libp2p.process import DaemonConfig
 from protocol.simulated.network import MemoryNetwork, MemoryTransport

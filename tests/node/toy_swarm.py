@@ -23,10 +23,10 @@ from torch import Tensor
 from model.architectures.presets import PRESETS
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
+from node.computing.compute import Compute
 from node.events import EventLog, NodeEvent
 from node.rounds.learner import Learner
 from node.rounds.loop import RoundLoop
-from node.runtime.compute import Compute
 from node.swarm.session import Session
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore

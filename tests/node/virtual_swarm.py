@@ -16,6 +16,7 @@ from bootstrap.checkpoints.auditing import _AuditWeightSource
 from bootstrap.controls import Controls
 from bootstrap.serve import ServeOptions, serve
 from node.audits.proof import AuditModel
+from node.computing.compute import Compute
 from node.events import EventLog
 from node.learners.full_model_learner import FullModelLearner
 from node.limits.monitor import LimitsMonitor
@@ -26,8 +27,7 @@ from node.peer.summary import Summary
 from node.pipeline.machine import new_peer
 from node.pipeline.memory import StageEstimate, StageRecipes
 from node.pipeline.passes.stage_trainer import StageTrainer
-from node.runtime.compute import Compute
-from node.runtime.home import Home, keep_manifest
+from node.storage.home import Home, keep_manifest
 from node.swarm.session import Session
 from node.swarm.swarm_node import LocalResources
 from protocol.blobs.store import BlobStore

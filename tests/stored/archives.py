@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile
+from node.storage.layout import HomeFile, OrganiserFile, RunFile
 from tests.stored import ARCHIVES
 
 FORMATS = sorted(int(path.name.partition(".")[0]) for path in ARCHIVES.glob("*.tar.xz"))
@@ -42,7 +42,7 @@ def contents(folder: Path) -> dict[str, bytes]:
 
 
 def unknown_files(home: Path) -> list[Path]:
-    """The files and folders that node/runtime/layout.py does not name."""
+    """The files and folders that node/storage/layout.py does not name."""
     unknown = [*_unknown_in(home, HomeFile), *_unknown_in(home / HomeFile.ORGANISER, OrganiserFile)]
     for run in home.glob(f"{HomeFile.RUNS}/*"):
         for folder in (run, *run.glob(f"{RunFile.STAGES}/*")):

@@ -12,8 +12,8 @@ from typing import Any
 
 from llm_node.cli.app import app
 from model.formats.checkpoint import load_newest
-from node.runtime.home import kept_manifest
 from node.status.store import stored_records
+from node.storage.home import kept_manifest
 from node.swarm.control_file import ControlFile
 from protocol.run import kinds, manifest
 from protocol.run.sizes import exchange_plan

@@ -1,17 +1,17 @@
-"""Only node/runtime/layout.py names the files of a home. test_old_homes.py checks real homes against it."""
+"""Only node/storage/layout.py names the files of a home. test_old_homes.py checks real homes against it."""
 
 import re
 from pathlib import Path
 
 from llm_node.service.launchd import Launchd
-from node.runtime.home import Home
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile
+from node.storage.home import Home
+from node.storage.layout import HomeFile, OrganiserFile, RunFile
 from protocol.identity import RunId
 from tests import ROOT
 from tests.installing import PACKAGES
 from tests.stored.archives import names_in, unknown_files
 
-OWNERS = {"node/runtime/layout.py", "node/runtime/migrations.py"}
+OWNERS = {"node/storage/layout.py", "node/storage/migrations.py"}
 _LITERAL_PATH = re.compile(r'(?:folder|root|home\w*|private)\)? / f?"[^"]*"')
 _OUTSIDE_THE_HOME = (
     "bootstrap/creation/initial_adapters.py",

@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 
 from node.checkpoints.disk_check import repair_small_files
-from node.runtime.home import Home, keep_manifest, kept_manifest, load_run
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile, checkpoint_files, peer_folder
-from node.runtime.migrations import migrate_home, run_format
-from node.runtime.origin import read_origin
+from node.storage.home import Home, keep_manifest, kept_manifest, load_run
+from node.storage.layout import HomeFile, OrganiserFile, RunFile, checkpoint_files, peer_folder
+from node.storage.migrations import migrate_home, run_format
+from node.storage.origin import read_origin
 from protocol.helpers.state_files import copy_of, read_state, write_state
 from protocol.identity import Identity, hold_identity
 from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT

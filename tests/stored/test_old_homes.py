@@ -13,10 +13,10 @@ from bootstrap.invitation_book import opened_book
 from bootstrap.restarting.run_opening import local_manifest, open_run, read_manifest
 from node.checkpoints.approved import current, read_approved
 from node.limits.settings import read_limits
-from node.runtime.home import Home, load_run
-from node.runtime.layout import HomeFile, RunFile
-from node.runtime.local_heldout import read_local_heldout
 from node.status.timeline import Timeline
+from node.storage.home import Home, load_run
+from node.storage.layout import HomeFile, RunFile
+from node.storage.local_heldout import read_local_heldout
 from node.swarm.control_file import ControlFile
 from protocol.identity import Identity
 from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT

@@ -11,7 +11,7 @@ from model.data.local_data import read_local_data
 from model.data.reading.options import DEFAULT_READING
 from model.data.sequence_length import length_limit
 from model.data.tokenizer import Tokenizer
-from node.runtime.home import Home, load_run
+from node.storage.home import Home, load_run
 from protocol.blobs.store import BlobStore
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.stored.archives import unpack

@@ -247,7 +247,7 @@ def checkpoints(run: RunOption = None, home: HomeOption = None) -> None:
 
 def controls_of(home: Path | None, run: str | None) -> Controls:
     from bootstrap.controls import Controls
-    from node.runtime.home import Home, load_run
+    from node.storage.home import Home, load_run
     from protocol.identity import Identity
 
     place = Home.at(home)
@@ -260,7 +260,7 @@ def controls_of(home: Path | None, run: str | None) -> Controls:
 
 def is_node_running(home: Path | None) -> bool:
     """Whether a node uses this home now."""
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.identity import hold_identity
 
     try:

@@ -53,7 +53,7 @@ def doctor(
     The exit code is 1 if there is a failure, and otherwise 0.
     """
     from llm_node.doctor.supervisor import CheckRequest, findings
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     decoded, addresses = link_and_addresses([link] if link else [])
     for address in addresses:

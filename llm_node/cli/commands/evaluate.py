@@ -90,7 +90,7 @@ def evaluate(
     from llm_node.results.tasks import HarnessTasks
     from llm_node.results.trained_model import load_trained
     from model.data.reading.sources import parse_sources
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     if predictions:
         check_predictions_file(predictions)

@@ -79,7 +79,7 @@ def export(
     from llm_node.results.trained_model import load_trained
     from model.formats.hub_download import plain_name
     from model.formats.modelfile import MIN_OLLAMA_VERSION
-    from node.runtime.home import Home, load_run
+    from node.storage.home import Home, load_run
     from node.swarm.control_file import ControlFile
 
     if last and round is not None:

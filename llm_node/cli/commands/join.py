@@ -168,7 +168,7 @@ def join(
     link, given = link_and_addresses(peer)
     addresses = network_options(given, listen, announce, port=0)
     page = page_address(http)
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.at(home)
     owners = place if limits_home is None else Home.at(limits_home)

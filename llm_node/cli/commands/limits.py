@@ -14,7 +14,7 @@ from node.units import size
 from protocol.errors import UserError
 
 if TYPE_CHECKING:
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
 
 def _option(name: str, metavar: str | None = None) -> Any:
@@ -59,7 +59,7 @@ def limits(
     home: HomeOption = None,
 ) -> None:
     """Show or change your limits. A running peer follows them within seconds."""
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.at(home)
     lines = save_limit_options(context, place).lines() or ["none"]
@@ -71,7 +71,7 @@ def pause(
     home: HomeOption = None,
 ) -> None:
     """Pause training, and free its memory. The pause also lasts over a restart."""
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.at(home)
     own_pause.pause(place.pause, until_s=time.time() + seconds_in(duration) if duration else float("inf"))
@@ -80,7 +80,7 @@ def pause(
 
 def resume(home: HomeOption = None) -> None:
     """End a pause of `llm-node pause`."""
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.at(home)
     own_pause.resume(place.pause)

@@ -65,7 +65,7 @@ from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
 if TYPE_CHECKING:
     from bootstrap.restarting.run_opening import ManifestSource
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.run.invitation_link import InvitationLink
 
 _CUSTOM_SECTION = "A model that your own script trains"
@@ -188,7 +188,7 @@ def init(
     from llm_node.cli.preparing import prepare_run
     from llm_node.cli.reports.descriptions import run_lines
     from llm_node.cli.reports.estimate_report import short_estimate_lines
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.blobs.store import BlobStore
     from protocol.identity import Identity
 
@@ -237,8 +237,8 @@ def _prepare_host(
 ) -> None:
     """Find or create the run of a script, and tell llm_node/api/host.py where it is. No manifest file is written."""
     from bootstrap.saved_run import WantedRun, continue_or_begin, tensor_shapes
-    from node.runtime.layout import RunFile
-    from node.runtime.origin import RunOrigin
+    from node.storage.layout import RunFile
+    from node.storage.origin import RunOrigin
 
     if_changed = options.pop("if_changed")
     wanted = WantedRun(name=name, origin=RunOrigin(command="host", options=options), shapes=tensor_shapes(weights))
@@ -325,7 +325,7 @@ def bootstrap(
     check_curve_options(wandb=wandb, tensorboard=tensorboard)
     from bootstrap.serve import ServeOptions
     from llm_node.cli.running import terminal
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.libp2p.process import DaemonConfig
 
     place = Home.at(home)
@@ -353,7 +353,7 @@ def bootstrap(
 def _own_run(home: Home, run: str | None, link: InvitationLink | None, *, has_peers: bool) -> ManifestSource:
     """The run that `bootstrap` continues without a manifest: the latest fitting one of this home, or else that of the peers."""
     from bootstrap.restarting.edited_manifest import published_runs
-    from node.runtime.home import kept_manifest, load_run
+    from node.storage.home import kept_manifest, load_run
     from protocol.identity import Identity
 
     requested = load_run(home, run)[0].run_id if run else link and link.run

@@ -82,7 +82,7 @@ def _show_live(peer: str, *, home: Path | None, public_relays: bool, as_json: bo
 
     from llm_node.status_client.fetch import fetch_status
     from llm_node.status_client.inquiry import inquiry_of
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     inquiry = inquiry_of(*link_and_addresses([peer]), home=Home.named(home), run=None, public_relays=public_relays)
     if (pipeline := fetch_status(inquiry).pipeline) is None:

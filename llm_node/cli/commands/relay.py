@@ -52,8 +52,8 @@ def relay(
     keep_torch_out()
     import uvloop
 
-    from node.runtime.home import Home
-    from node.runtime.layout import HomeFile
+    from node.storage.home import Home
+    from node.storage.layout import HomeFile
     from protocol.helpers.steady_clock import unix_time
     from protocol.libp2p.process import DaemonConfig
     from protocol.libp2p.relay_server import relay_server

@@ -10,7 +10,7 @@ from node.units import size
 from protocol.errors import UserError
 
 if TYPE_CHECKING:
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
 
 def runs(
@@ -26,8 +26,8 @@ def runs(
     from node.events import EventLog
     from node.peer.old_runs import remove_run
     from node.peer.stored_runs import unpublished_bytes
-    from node.runtime.home import Home
-    from node.runtime.migrations import left_by_scripts
+    from node.storage.home import Home
+    from node.storage.migrations import left_by_scripts
 
     place = Home.for_reading(home) if remove is None else Home.at(home)
     try:

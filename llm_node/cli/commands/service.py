@@ -21,7 +21,7 @@ from node.limits.settings import Limits
 from protocol.errors import UserError
 
 if TYPE_CHECKING:
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
 DryRunOption = Annotated[bool, typer.Option("--dry-run", help="Only show the files and commands.")]
 
@@ -38,7 +38,7 @@ def service_install(
     home: HomeOption = None,
 ) -> None:
     """Run `join`, `bootstrap` or `relay` in the background: now, after each start of the machine, and after a failure."""
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.identity import hold_identity
 
     parsed = _parse(context, command)
@@ -82,7 +82,7 @@ def _manager(home: Home) -> ServiceManager:
 
 
 def _installed(home: Path | None) -> ServiceManager:
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.at(home, any_format=True)  # the service of an older version must be removable
     manager = _manager(place)

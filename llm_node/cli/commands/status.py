@@ -44,8 +44,8 @@ def status(
     from llm_node.cli.reports.status_table import render_status
     from llm_node.status_client.fetch import fetch_status
     from llm_node.status_client.inquiry import inquiry_of
-    from node.runtime.home import Home
     from node.status.next_step import Viewer, next_step
+    from node.storage.home import Home
 
     inquiry = inquiry_of(*link_and_addresses(peer), home=Home.named(home), run=run, public_relays=public_relays)
     document = fetch_status(inquiry, timeout_s=timeout_s)

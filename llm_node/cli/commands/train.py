@@ -193,7 +193,7 @@ def train(
     from bootstrap.saved_run import earlier_name
     from llm_node.cli.whole_run.train import Hosting, run_training  # takes seconds, so it comes after the checks
     from node.peer.options import PeerOptions
-    from node.runtime.home import Home
+    from node.storage.home import Home
     from protocol.identity import Identity
 
     place = Home.at(home)

@@ -66,7 +66,7 @@ def generate(
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
     from llm_node.results.trained_model import Sampling, load_trained
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     skipped = stage_numbers(skip_stages)
     place = Home.for_reading(home)
@@ -109,7 +109,7 @@ def chat(
     """
     from llm_node.results.chat import Chat
     from llm_node.results.trained_model import Sampling, load_trained
-    from node.runtime.home import Home
+    from node.storage.home import Home
 
     place = Home.for_reading(home)
     trained = load_trained(place, chosen_run(place, run), device=device)

@@ -14,8 +14,8 @@ from model.data.mixing import MAX_EPOCHS
 from model.data.tokenizer import Tokenizer
 from node.data.data_blobs import current_plan
 from node.data.data_order import DataOrder
-from node.runtime.home import blobs_of
 from node.status.credit import stored_history
+from node.storage.home import blobs_of
 from node.units import count, duration, site_epochs_text
 from protocol.errors import UserError
 from protocol.run.manifest import MAX_TOTAL_TOKENS

@@ -8,10 +8,10 @@ from pathlib import Path
 
 from llm_node.cli.reports.length_report import describe_length
 from node.peer.stored_runs import StoredRun
-from node.runtime.home import kept_manifest, last_start_s, read_list
-from node.runtime.layout import RunFile, base_path_file
-from node.runtime.migrations import is_other_format, run_format
-from node.runtime.origin import read_origin
+from node.storage.home import kept_manifest, last_start_s, read_list
+from node.storage.layout import RunFile, base_path_file
+from node.storage.migrations import is_other_format, run_format
+from node.storage.origin import read_origin
 from node.swarm.control_file import ControlFile
 from node.units import count, duration, size
 from protocol.errors import UserError

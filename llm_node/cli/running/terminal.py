@@ -49,7 +49,7 @@ from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
 from node.peer.summary import Summary
-from node.runtime.home import Home, kept_manifest
+from node.storage.home import Home, kept_manifest
 from node.units import time_use_text
 from protocol.errors import LlmNodeError, first_leaf
 from protocol.identity import Identity

@@ -25,7 +25,7 @@ from llm_node.results.export_options import ExportOptions
 from node.limits.settings import change_limits
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
-from node.runtime.home import Home, blobs_of
+from node.storage.home import Home, blobs_of
 from node.units import count, duration
 from protocol.errors import UserError
 from protocol.identity import Identity

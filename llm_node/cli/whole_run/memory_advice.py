@@ -11,11 +11,11 @@ from llm_node.estimate.forecast import ADAPTERS_REMEDY, expected_speed
 from model.data.sequence_length import length_to_fit
 from model.training.memory_messages import shortage
 from node.choose_devices import memory_problem
+from node.computing.device_choice import usable_device
 from node.peer.memory_budget import when_idle
 from node.peer.options import PeerOptions
 from node.pipeline.advice import offered_command, offered_speed, suitable_split
 from node.pipeline.memory import trial_flops
-from node.runtime.device_choice import usable_device
 from node.units import speed_text
 from protocol.errors import UserError
 

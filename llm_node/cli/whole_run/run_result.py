@@ -9,7 +9,7 @@ from llm_node.results.export_check import ExportCheck
 from llm_node.results.final_answers import final_answers
 from llm_node.results.trained_model import TrainedModel
 from node.peer.little_change import little_change_warning
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.run.loss_scale import divergence_remedy

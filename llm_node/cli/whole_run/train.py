@@ -36,17 +36,17 @@ from llm_node.results.export_check import export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
+from node.computing.compute import release_freed_memory
+from node.computing.device_choice import usable_device
 from node.data.disk_estimate import checkpoints_bytes
 from node.events import NodeEvent
 from node.peer.little_change import LAST_WEIGHTS_HINT, worse_model_warning
 from node.peer.options import PeerOptions
 from node.peer.summary import Summary
-from node.runtime.compute import release_freed_memory
-from node.runtime.device_choice import usable_device
-from node.runtime.home import Home, blobs_of, keep_manifest, kept_manifest, peer_home
-from node.runtime.layout import RunFile
 from node.status.sites import site_line, site_statuses
 from node.status.store import stored_records
+from node.storage.home import Home, blobs_of, keep_manifest, kept_manifest, peer_home
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.units import duration
 from protocol.blobs.store import BlobDamagedError

@@ -20,10 +20,10 @@ from torch import distributed as dist
 from model.hardware.devices import all_gpus, is_cpu, select_device
 from model.training.choose_precision import allow_triton, check_optional_kernels, recipe_problem, replay_problem
 from model.training.recipe_trial import RecipeTrial
+from node.computing.compute import lower_priority, release_freed_memory, reuse_freed_memory
 from node.learners.cluster.rank_model import RankModel, RankPlan
 from node.learners.cluster.replicated_model import ReplicatedModel
 from node.learners.cluster.torchrun import RankPlace
-from node.runtime.compute import lower_priority, release_freed_memory, reuse_freed_memory
 from protocol.errors import OutOfMemoryError, UserError, VersionError, is_out_of_memory, one_line
 from protocol.helpers.denormals import flushing_denormals
 from protocol.version import VERSION

@@ -16,11 +16,11 @@ from torch import Tensor
 
 from model.training.flat_parameters import FlatWeights
 from model.training.trainer import StepStats
+from node.computing.compute import Compute
 from node.data.work_unit_choice import WorkUnitChoice
 from node.learners.script.channel import ScriptChannel
 from node.rounds.learner import Learner
 from node.rounds.training_state import ALL_WEIGHTS
-from node.runtime.compute import Compute
 from protocol.helpers.time_account import spending
 
 logger = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from kernels.rotated import (
     restore_largest,
     rotated_bytes,
 )
-from node.runtime.compute import Compute
+from node.computing.compute import Compute
 from protocol.errors import ProtocolError
 from protocol.run.manifest import Manifest
 

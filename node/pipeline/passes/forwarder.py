@@ -19,13 +19,13 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Literal
 
+from node.computing.compute import Compute
 from node.events import EventLog, peer_name
 from node.pipeline.passes.codec import PassResult
 from node.pipeline.passes.messages import NOTICE_PROTOCOL, TASK_PROTOCOL, Notice, Reply, Task
 from node.pipeline.passes.microbatches import Held
 from node.pipeline.passes.routing import StageMap
 from node.pipeline.passes.terms import StageTerms
-from node.runtime.compute import Compute
 from protocol.deadlines import PING_S
 from protocol.errors import LlmNodeError, TransportError
 from protocol.identity import PeerId

@@ -18,6 +18,7 @@ from typing import Any
 from torch import Tensor
 
 from model.data.batch_format import token_ids
+from node.computing.compute import Compute, out_of_memory_cause
 from node.events import EventLog
 from node.pipeline.passes.codec import ActivationFormat, PassResult
 from node.pipeline.passes.forwarder import Forwarder, Uplink
@@ -36,7 +37,6 @@ from node.pipeline.passes.scheduler import Scheduler
 from node.pipeline.passes.terms import StageTerms
 from node.pipeline.passes.worker import StageWorker, Visit
 from node.pipeline.planning.simulate import BACKWARD, FORWARD, LOSS
-from node.runtime.compute import Compute, out_of_memory_cause
 from protocol.deadlines import CLOSE_S, REPLY_S
 from protocol.errors import OutOfMemoryError, ProtocolError, TransportError, is_out_of_memory
 from protocol.helpers.time_account import spending

@@ -26,7 +26,7 @@ from itertools import pairwise
 from bootstrap.saved_run import has_ended
 from model.architectures.presets import PRESETS
 from node.checkpoints.approved import read_approved
-from node.runtime.home import Home, kept_manifest
+from node.storage.home import Home, kept_manifest
 from protocol.deadlines import DAY_S
 from tests import ROOT
 from tests.benchmarks.clock_runs.commands import Command

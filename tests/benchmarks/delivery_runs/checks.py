@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from model.data.shards import between_boundaries, decode_tokens
-from node.runtime.home import Home, blobs_of, load_run
-from node.runtime.local_heldout import read_local_heldout
+from node.storage.home import Home, blobs_of, load_run
+from node.storage.local_heldout import read_local_heldout
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest, TransformersSpec
 from tests.benchmarks.delivery_runs import tasks

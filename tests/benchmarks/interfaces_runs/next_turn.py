@@ -7,7 +7,7 @@ from pathlib import Path
 
 from llm_node.results.chat import Chat
 from llm_node.results.trained_model import Sampling, load_trained
-from node.runtime.home import Home
+from node.storage.home import Home
 
 
 def first_token_s(home: Path, message: str) -> float:

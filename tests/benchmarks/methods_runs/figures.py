@@ -9,7 +9,7 @@ from pathlib import Path
 
 import torch
 
-from node.runtime.compute import reuse_freed_memory
+from node.computing.compute import reuse_freed_memory
 from tests.benchmarks.harness import cost_of_loss
 from tests.benchmarks.methods_runs.peers import RowSwarm, train_swarm
 from tests.benchmarks.methods_runs.rows import BASELINES, NUM_PEERS, Row

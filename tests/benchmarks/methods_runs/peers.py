@@ -21,7 +21,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
 from node.rounds.training_state import TrainingState
-from node.runtime.home import Home
+from node.storage.home import Home
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import PUBLIC_BYTES_PER_S
 from protocol.discovery.directory import validate_entry

@@ -32,13 +32,13 @@ from model.architectures.presets import PRESETS
 from model.architectures.transformer import Stage
 from model.formats.huggingface_export import model_settings
 from model.training.memory_estimate import MemoryEstimate
+from node.computing.compute import Compute
 from node.limits.monitor import WIRE_OVERHEAD
 from node.pipeline.advice import suitable_split
 from node.pipeline.memory import StageRecipes
 from node.pipeline.passes.codec import ActivationCodec, ActivationFormat, FloatFormat, PayloadFormat, Shape
 from node.pipeline.passes.stage_trainer import StageTrainer
 from node.pipeline.passes.worker import StageWorker
-from node.runtime.compute import Compute
 from protocol.run.manifest import Manifest
 from tests.faults.machines import patch
 from tests.node.runs import Run, tiny_run

@@ -24,7 +24,7 @@ from typing import Any, TextIO
 
 import torch
 
-from node.runtime.compute import Compute
+from node.computing.compute import Compute
 from protocol.wire.messages import write_bulk
 from protocol.wire.transport import Stream
 from tests.benchmarks.pipeline_runs.scale_model import ScaledGpu, ScaleModel, SharedUplink

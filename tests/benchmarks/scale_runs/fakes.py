@@ -33,8 +33,8 @@ from model.evaluate import LossSum
 from model.training.recipe import PLAIN_RECIPE
 from model.training.trainer import FullModelTrainer, StepStats
 from node.audits.proof import AuditModel, audited_span
+from node.computing.compute import Compute, release_freed_memory
 from node.peer.choose_recipe import choose_recipe
-from node.runtime.compute import Compute, release_freed_memory
 from node.status.document import MAX_PROMPTS
 from protocol.blobs.mirrors import Mirrors
 from protocol.blobs.store import LEAF_BYTES, BlobStore

@@ -27,8 +27,8 @@ from node.events import EventLog
 from node.limits.settings import BYTES_PER_MBIT
 from node.peer.options import PeerOptions
 from node.peer.peer import Peer
-from node.runtime.home import Home, blobs_of, keep_manifest
 from node.status.status_node import StatusNode
+from node.storage.home import Home, blobs_of, keep_manifest
 from node.swarm.swarm_node import LocalResources
 from protocol.deadlines import HEARTBEAT_S
 from protocol.discovery.directory import validate_entry

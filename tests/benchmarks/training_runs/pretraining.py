@@ -36,9 +36,9 @@ from model.data.shards import decode_tokens
 from model.hardware.memory import LOADED_LATER_BYTES
 from model.training.memory_policy import best_micro_batch_size
 from model.training.recipe_trial import RecipeTrial
+from node.computing.compute import reuse_freed_memory
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
-from node.runtime.compute import reuse_freed_memory
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import InnerSpec, Manifest, ModelSpec

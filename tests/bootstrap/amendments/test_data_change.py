@@ -22,8 +22,8 @@ from node.data.data_blobs import current_plan, data_blobs
 from node.data.data_order import WorkUnit
 from node.data.shard_supply import listed_shards
 from node.data.work_unit_choice import WorkUnitChoice
-from node.runtime.home import Home
-from node.runtime.layout import job_file
+from node.storage.home import Home
+from node.storage.layout import job_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import ProtocolError, UserError
 from protocol.identity import BlobId

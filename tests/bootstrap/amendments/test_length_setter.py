@@ -12,7 +12,7 @@ from averaging.scaling_law import AVERAGES_PER_SPEEDUP, length_factor
 from bootstrap.amendments.length_change import Length, Reached, rewind_length, with_length
 from bootstrap.amendments.length_setter import NUM_POLLS, LengthSetter
 from node.rounds.schedule import amended_decay_fraction
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.run.amendments import MAX_LENGTH_CHANGES, DataChange, DataNote
 from protocol.run.control import Control

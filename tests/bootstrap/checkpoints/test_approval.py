@@ -11,7 +11,7 @@ import pytest
 from bootstrap.checkpoints.downloads import OfferedSnapshot, SnapshotDownloads
 from bootstrap.checkpoints.judge import CheckpointJudge
 from node.checkpoints.approved import KeptCheckpoint, write_approved
-from node.runtime.pins import PinName, Pins
+from node.storage.pins import PinName, Pins
 from protocol.run.amendments import DataNote, LengthChange
 from protocol.run.choice import MAX_AMENDED_RISE
 from protocol.run.control import Approved, pack_control

@@ -9,8 +9,8 @@ import pytest
 from bootstrap.checkpoints.auditing import checkpoint_weights
 from bootstrap.checkpoints.model_check import full_model_loss
 from model.data.shards import decode_tokens
-from node.runtime.device_choice import InferenceDevice
-from node.runtime.home import Home, peer_home
+from node.computing.device_choice import InferenceDevice
+from node.storage.home import Home, peer_home
 from protocol.identity import BlobId
 from protocol.run.invitations import OWN_NAME
 from tests.bootstrap.stories import STEP_S, kept, key_of, story, swarm_of

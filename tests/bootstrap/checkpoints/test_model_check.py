@@ -12,7 +12,7 @@ from safetensors.torch import save
 from bootstrap.checkpoints.model_check import MAX_TOKENS, full_model, full_model_loss
 from model.architectures.layers.precision import Precision
 from model.data.shards import boundary
-from node.runtime.device_choice import InferenceDevice
+from node.computing.device_choice import InferenceDevice
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
@@ -35,9 +35,9 @@ def test_the_loss_does_not_depend_on_the_fastest_precision(store: BlobStore, mon
     parts = [publish(store, stage, round=1).snapshots[0] for stage in range(3)]
     tokens = np.arange(200, dtype="<i2") % 9
     expected = full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu"))
-    monkeypatch.setattr("node.runtime.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
-    monkeypatch.setattr("node.runtime.device_choice.frozen_matrices", lambda _: ())  # as if they had 16 bits
-    monkeypatch.setattr("node.runtime.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
+    monkeypatch.setattr("node.computing.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
+    monkeypatch.setattr("node.computing.device_choice.frozen_matrices", lambda _: ())  # as if they had 16 bits
+    monkeypatch.setattr("node.computing.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
     assert full_model_loss(MANIFEST, store, parts, tokens, InferenceDevice("cpu")) == expected
 
 

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import Buffer, decode_tensors
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.records import SnapshotRef

@@ -14,7 +14,7 @@ from model.data.system_prompt import with_default_prompt
 from model.data.tokenizer import END_OF_TEXT
 from model.formats.weights import encode_weights
 from model.training.initial_model import initial_model
-from node.runtime.device_choice import InferenceDevice
+from node.computing.device_choice import InferenceDevice
 from node.status.document import MAX_SAMPLE_SETS, Sample, SampleSet, StatusDocument, ask_for_status
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError

@@ -22,7 +22,7 @@ from model.data.reading.folders import EXPORT_RECORD
 from model.data.reading.options import ReadOptions
 from model.data.shards import between_boundaries, decode_tokens
 from node.data.shard_supply import listed_shards
-from node.runtime.home import Home, blobs_of
+from node.storage.home import Home, blobs_of
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from tests.bootstrap.creation.prepared import SHAPE, write_records

@@ -7,7 +7,7 @@ import pytest
 
 from bootstrap.restarting.edited_manifest import check_unedited, note_draft
 from bootstrap.restarting.run_opening import read_manifest
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.homes import home_and_manifest, served_store

@@ -12,7 +12,7 @@ from bootstrap.controls import Controls
 from bootstrap.restarting.recovery import manifest_of_peers, restore_from_peers
 from bootstrap.restarting.run_opening import read_manifest
 from node.data.shard_supply import listed_shards
-from node.runtime.home import Home, blobs_of
+from node.storage.home import Home, blobs_of
 from protocol.errors import UserError
 from protocol.identity import BlobId, Identity
 from protocol.run.private_streams import NotInvitedError

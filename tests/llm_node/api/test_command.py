@@ -12,7 +12,7 @@ from llm_node import Host, Swarm, SwarmError, create_run
 from llm_node.api.host import HostedRun
 from llm_node.cli.running.terminal import print_for_host
 from node.events import EventLog
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests.llm_node.api.scripts import net
 
 

@@ -10,7 +10,7 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from bootstrap.saved_run import has_ended as has_run_ended
-from node.runtime.home import Home, load_run
+from node.storage.home import Home, load_run
 from tests.llm_node.api.real_run import RealRun, output_of, read_until, real_run
 from tests.net.process import has_ended
 from tests.net.swarm import status_until

@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from node.runtime.home import Home, keep_manifest
+from node.storage.home import Home, keep_manifest
 from protocol.identity import Identity
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml

@@ -16,7 +16,7 @@ from torch import nn
 
 from llm_node import Swarm, SwarmError
 from node.checkpoints.approved import read_approved
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.run.invitation_link import InvitationLink
 from tests.llm_node.api.real_run import RealRun, real_run
 from tests.llm_node.cli.runner import done

@@ -22,9 +22,9 @@ import llm_node.cli.main as program
 from kernels.threads import in_threads
 from llm_node.cli import app as cli
 from llm_node.cli.running.terminal import _run
+from node.computing.compute import ThreadCompute
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.compute import ThreadCompute
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import DataError, UserError
 from protocol.helpers.denormals import CAN_FLUSH
 from protocol.helpers.state_files import copy_of

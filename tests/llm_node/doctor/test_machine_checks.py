@@ -19,7 +19,7 @@ from model.hardware import memory, torch_builds
 from model.hardware.devices import cpu_description
 from model.training import speed_trial
 from node.limits.own_pause import pause
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.identity import Identity
 from protocol.simulated.virtual_time import run_virtual
 from tests.kernels.unchecked import nothing_checked

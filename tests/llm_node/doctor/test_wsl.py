@@ -10,7 +10,7 @@ from llm_node.doctor.machine import check_memory, check_wsl
 from model.hardware import memory
 from node.peer.memory_budget import MemoryBudget
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from tests.node.virtual_swarm import VirtualCompute
 

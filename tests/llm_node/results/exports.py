@@ -15,7 +15,7 @@ from llm_node.results.trained_model import TrainedModel, load_trained
 from model.formats.checkpoint import save_checkpoint
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
-from node.runtime.home import Home, keep_manifest
+from node.storage.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request

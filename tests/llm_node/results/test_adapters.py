@@ -21,7 +21,7 @@ from model.architectures.transformer import trained_parameters
 from model.training.initial_model import initial_model, mapped_model
 from model.training.optimizer import optimizer_for_run
 from model.training.recipe import PLAIN_RECIPE
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml

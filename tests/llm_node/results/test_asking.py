@@ -15,7 +15,7 @@ from llm_node.results.trained_model import CUT_OFF, Sampling, TrainedModel, load
 from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
 from model.data.prompting import Prompter, Reply
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests.llm_node.results.exports import started
 from tests.model.architectures.wrapped.families import load, publish, trials_in_this_process
 
@@ -24,8 +24,8 @@ NEW_TOKENS = 12
 
 @pytest.fixture
 def fast_bf16(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.runtime.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
-    monkeypatch.setattr("node.runtime.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
+    monkeypatch.setattr("node.computing.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
+    monkeypatch.setattr("node.computing.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
 
 
 def greedy(trained: TrainedModel, prompts: list[list[int]]) -> list[str]:

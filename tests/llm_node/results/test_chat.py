@@ -16,7 +16,7 @@ from llm_node.results.chat import Chat
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from protocol.helpers.child_process import Child
 from tests.llm_node.cli.runner import done, refused

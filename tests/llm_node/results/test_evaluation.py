@@ -19,7 +19,7 @@ from llm_node.results.trained_model import Sampling, load_trained
 from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests.llm_node.cli.runner import done, refused
 from tests.llm_node.results.exports import answer_of, checked
 from tests.model.data.packed import as_shard, conversations, loss_of_each_alone
@@ -99,7 +99,7 @@ def test_the_cpu_continues_a_text_that_the_gpu_has_begun(chat_home: Home, monkey
     expected = [*load_trained(chat_home, None).sample("Hello", Sampling(max_tokens=6))]
     plug_in(monkeypatch, FakeGpu())
     refuse_tensors(monkeypatch)
-    monkeypatch.setattr("node.runtime.device_choice.place", lambda *_, **__: None)
+    monkeypatch.setattr("node.computing.device_choice.place", lambda *_, **__: None)
     trained = load_trained(chat_home, None, device="auto")
     passes = itertools.count()
 
@@ -247,8 +247,8 @@ def test_a_disk_without_room_for_the_random_initial_weights_is_reported(chat_hom
 
 
 def test_a_cpu_that_is_fast_in_bf16_generates_in_it(chat_home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.runtime.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
-    monkeypatch.setattr("node.runtime.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
+    monkeypatch.setattr("node.computing.device_choice.MIN_PARAMETERS_FOR_TRIAL", 0)
+    monkeypatch.setattr("node.computing.device_choice.inference_precision", lambda _: Precision(torch.bfloat16))
     trained = load_trained(chat_home, None)
     for matrix in frozen_matrices(trained.model):
         matrix.data = matrix.data.bfloat16()

@@ -8,7 +8,7 @@ import pytest
 from llm_node.results.final_answers import final_answers
 from llm_node.results.trained_model import Sampling, load_trained
 from model.data.chat_template import ChatTemplate
-from node.runtime.home import Home
+from node.storage.home import Home
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.data.tokenizer import Tokenizer
 from model.formats.modelfile import without_template_match
 from model.formats.pretrained_files import PretrainedFiles
-from node.runtime.home import Home, load_run
+from node.storage.home import Home, load_run
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml

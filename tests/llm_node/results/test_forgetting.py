@@ -21,7 +21,7 @@ from llm_node.results.final_answers import final_answers
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralQuiz, ask_general_questions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from model.data.questions import HeldoutQuestion
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from tests.llm_node.cli.runner import done

@@ -16,9 +16,9 @@ from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.results.trained_model import load_trained
 from model.formats.weights import encode_chunks
 from model.training.initial_model import initial_model
-from node.runtime.compute import release_freed_memory
-from node.runtime.device_choice import InferenceDevice
-from node.runtime.home import Home, blobs_of, keep_manifest
+from node.computing.compute import release_freed_memory
+from node.computing.device_choice import InferenceDevice
+from node.storage.home import Home, blobs_of, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.run.records import SnapshotRef
 from protocol.run.signed_manifest import SignedManifest

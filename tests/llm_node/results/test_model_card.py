@@ -17,8 +17,8 @@ from llm_node.results.training_settings import training_command, training_settin
 from model.data.system_prompt import with_default_prompt
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home, blobs_of
 from node.status.store import StatusStore
+from node.storage.home import Home, blobs_of
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobStore
 from protocol.run.control import Approved, Control

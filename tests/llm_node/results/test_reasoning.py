@@ -20,7 +20,7 @@ from llm_node.results.trained_model import TrainedModel
 from model.data.chat_template import QUESTION
 from model.data.questions import MAX_QUESTIONS_BYTES, HeldoutQuestion, join_questions, read_questions
 from model.data.reasoning import default_thinking
-from node.runtime.home import blobs_of
+from node.storage.home import blobs_of
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.families.publishing import publish_chat_model
 from tests.families.table import FAMILIES

@@ -16,7 +16,7 @@ from llm_node.results.trained_model import load_trained
 from llm_node.results.training_settings import training_settings
 from model.data.questions import HeldoutQuestion
 from model.evaluate import LossSum
-from node.runtime.home import Home
+from node.storage.home import Home
 from tests.bootstrap.creation.prepared import write_records
 from tests.llm_node.cli.runner import done, refused
 from tests.llm_node.results.exports import started

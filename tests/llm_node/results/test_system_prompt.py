@@ -11,7 +11,7 @@ from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import load_trained
 from model.data.system_prompt import default_prompt
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.run.manifest_file import manifest_to_toml
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
 from tests.llm_node.cli.runner import done, refused

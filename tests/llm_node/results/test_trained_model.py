@@ -15,7 +15,7 @@ from model.data.tokenizer import Tokenizer
 from model.formats.checkpoint import save_checkpoint
 from node.checkpoints.approved import read_approved
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home, blobs_of, keep_manifest, load_run, peer_home
+from node.storage.home import Home, blobs_of, keep_manifest, load_run, peer_home
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.run.records import LedgerState, SnapshotRef

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from llm_node.status_client.inquiry import inquiry_of
-from node.runtime.home import Home, keep_certificate, keep_local_addresses
+from node.storage.home import Home, keep_certificate, keep_local_addresses
 from protocol.errors import UserError
 from protocol.identity import Identity, hold_identity
 from protocol.run.invitation_link import InvitationLink

@@ -11,7 +11,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import TransportError
 from protocol.identity import BlobId, PeerId
 from tests.events import recording
-from tests.node.runtime.offline_pins import pins_of
+from tests.node.storage.offline_pins import pins_of
 from tests.protocol.samples import identity, manifest
 
 PEER = identity(1).peer_id

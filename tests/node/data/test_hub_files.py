@@ -25,7 +25,7 @@ from model.formats.weights import decode_tensors, encode_weights
 from node.data import hub_conversion
 from node.data.hub_files import HubFile, hub_size_factor, public_weight_files
 from node.data.initial_files import fetch_initial_files
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.blobs.store import BlobStore
 from protocol.blobs.web import NotServedError, WebClient
 from protocol.errors import DataError, TransportError

@@ -11,7 +11,7 @@ from node.limits import own_pause
 from node.limits.monitor import WIRE_OVERHEAD, LimitsMonitor, RunNeeds
 from node.limits.sensors import Sensors
 from node.limits.settings import change_limits
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.wire.transport import Traffic
 from tests.events import recording
 from tests.node.limits.fakes import FakeSensors

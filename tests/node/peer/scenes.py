@@ -8,7 +8,7 @@ from typing import Any
 from node.join import _remember_run
 from node.peer.find_run import JoinRequest, enter_run
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
+from node.storage.home import Home
 from node.swarm.control_gossip import ControlGossip
 from protocol.discovery.directory import Directory
 from protocol.run.control import Control, pack_control

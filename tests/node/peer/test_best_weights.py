@@ -17,7 +17,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.rounds.learner import HeldoutLoss
 from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
-from node.runtime.layout import RunFile, peer_folder
+from node.storage.layout import RunFile, peer_folder
 from tests.bootstrap.stories import exported, has_weights, kept, story, swarm_of
 from tests.node.learners.learners import learner_of
 from tests.node.peer.outcomes import assert_one_model

@@ -10,7 +10,7 @@ import pytest
 
 from node.peer.find_run import JoinRequest, NewRuns
 from node.peer.options import PeerOptions
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import NoWayError, PeerUnreachableError, UserError
 from protocol.identity import Identity, PeerId
 from protocol.run.invitations import Ticket

@@ -14,7 +14,7 @@ from node.learners.full_model_learner import FullModelLearner
 from node.limits import own_pause
 from node.limits.settings import change_limits
 from node.peer.hand_over import NewestSnapshot
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.discovery.directory import Directory
 from protocol.run.records import LedgerState, SnapshotRef
 from protocol.simulated.links import LinkSpec

@@ -9,7 +9,7 @@ import torch
 
 from node.learners.full_model_learner import FullModelLearner
 from node.rounds.training_state import TrainingState
-from node.runtime.local_heldout import read_local_heldout
+from node.storage.local_heldout import read_local_heldout
 from protocol.errors import UserError
 from tests.bootstrap.stories import story
 from tests.node.runs import Run, changed

@@ -18,7 +18,7 @@ from node.peer.memory_budget import MAX_FAILURES, MemoryBudget
 from node.peer.options import PeerOptions
 from node.pipeline.passes.worker import StageWorker
 from node.rounds.training_state import TrainingState
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.deadlines import FORGET_FAILURE_S, REFRESH_S, RETRY_LATER_S
 from protocol.errors import OutOfMemoryError, first_leaf
 from tests.model.hardware.fake_gpus import GIB

@@ -10,7 +10,7 @@ import pytest
 from bootstrap.amendments.amending import AmendOptions
 from node.limits import own_pause
 from node.limits.settings import change_limits
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError, first_leaf
 from protocol.run.sizes import exchange_plan
 from protocol.simulated.links import LinkSpec

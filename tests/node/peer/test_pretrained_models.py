@@ -22,8 +22,8 @@ from model.formats.checkpoint import save_checkpoint
 from model.formats.pretrained_tokenizer import read_tokenizer
 from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 from model.training.memory_messages import shortage
-from node.runtime.device_choice import InferenceDevice
-from node.runtime.home import Home, keep_manifest
+from node.computing.device_choice import InferenceDevice
+from node.storage.home import Home, keep_manifest
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId

@@ -15,8 +15,8 @@ from llm_node.cli.reports.descriptions import summary_lines
 from node.rounds.divergence import LossHistory
 from node.rounds.schedule import Schedule
 from node.rounds.training_state import TrainingState
-from node.runtime.home import Home, keep_manifest
 from node.status.store import StatusStore
+from node.storage.home import Home, keep_manifest
 from protocol.run.manifest import Manifest
 from protocol.simulated.virtual_time import run_virtual
 from tests.bootstrap.stories import STEP_S, story, swarm_of

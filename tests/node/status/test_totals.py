@@ -13,13 +13,13 @@ from llm_node.cli.reports.amend_report import length_line
 from llm_node.cli.running.live import LiveView
 from llm_node.results.model_card import _credit_lines
 from node.limits import own_pause
-from node.runtime.home import Home
-from node.runtime.layout import RunFile
 from node.status.credit import stored_history
 from node.status.document import InvitationStatus, StatusDocument, ask_for_status
 from node.status.status_node import StatusNode
 from node.status.store import StatusStore
 from node.status.web import encode_metrics
+from node.storage.home import Home
+from node.storage.layout import RunFile
 from node.units import count
 from protocol.deadlines import GONE_AFTER_S, HEARTBEAT_S
 from protocol.run.control import Control

@@ -18,7 +18,7 @@ from llm_node.api.host import Host, HostedRun
 from llm_node.api.peer_process import _file_in_memory
 from llm_node.doctor.machine import check_home
 from model.architectures.compiling import LayerCompiler
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from protocol.helpers.private_folders import use_private_compile_cache
 from tests import ROOT

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from node.runtime.compute import ThreadCompute
+from node.computing.compute import ThreadCompute
 from protocol.helpers.time_account import spending
 
 

@@ -4,7 +4,7 @@ import math
 
 import numpy as np
 
-from node.runtime.local_heldout import LocalHeldout
+from node.storage.local_heldout import LocalHeldout
 from protocol.run.local_losses import pooled_losses, works_on_local_data
 from protocol.run.records import MAX_LOCAL_LOSSES, MAX_LOSS, FullModelRecord, LocalLosses, pack_record
 from protocol.wire.transport import MAX_VALUE_BYTES

@@ -12,8 +12,8 @@ from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.reports.amend_report import length_line, new_data_lines
 from node.checkpoints.approved import write_approved
 from node.data.shard_supply import listed_shards
-from node.runtime.home import Home, blobs_of, load_run
-from node.runtime.layout import RunFile
+from node.storage.home import Home, blobs_of, load_run
+from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.identity import BlobId, Identity, hold_identity
 from protocol.run.control import Control

@@ -11,7 +11,7 @@ from safetensors.torch import load_file
 
 from llm_node.results.trained_model import load_trained
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home, keep_manifest
+from node.storage.home import Home, keep_manifest
 from protocol.errors import UserError
 from protocol.run.signed_manifest import SignedManifest
 from tests.llm_node.cli.runner import done, invoke, refused

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.identity import is_peer_id
 from tests.llm_node.cli.runner import done, refused
 

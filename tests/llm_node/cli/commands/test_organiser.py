@@ -14,7 +14,7 @@ from model.data.batches import Windows
 from model.data.shards import ShardIndex, decode_tokens
 from model.data.tokenizer import Tokenizer
 from model.formats.weights import encode_weights
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.control import Control

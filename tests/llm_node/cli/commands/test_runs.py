@@ -7,8 +7,8 @@ from unittest.mock import Mock
 import pytest
 
 from bootstrap.restarting.edited_manifest import note_draft
-from node.runtime.home import blobs_of, load_run, note_export, peer_home
-from node.runtime.origin import RunOrigin, write_origin
+from node.storage.home import blobs_of, load_run, note_export, peer_home
+from node.storage.origin import RunOrigin, write_origin
 from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.identity import hold_identity
 from tests.llm_node.cli.runner import done, invoke, refused
 from tests.protocol.samples import identity

@@ -8,7 +8,7 @@ import pytest
 
 from llm_node.cli.commands.trained_model import chat
 from node.learners.full_model_learner import FullModelLearner
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from tests.llm_node.cli.runner import done
 from tests.node.homes import left_home

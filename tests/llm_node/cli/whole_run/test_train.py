@@ -20,11 +20,11 @@ from llm_node.cli.whole_run import memory_advice, train
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.results.export_folder import write_folder
 from model.training.initial_model import initial_model, mapped_initial_model
+from node.computing import device_choice
 from node.events import EventLog, LogToEvents
 from node.peer.options import PeerOptions
-from node.runtime import device_choice
-from node.runtime.home import Home, blobs_of
-from node.runtime.layout import peer_folder
+from node.storage.home import Home, blobs_of
+from node.storage.layout import peer_folder
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import Identity

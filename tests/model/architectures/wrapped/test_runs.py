@@ -13,7 +13,7 @@ from llm_node.results.export import export_model, why_no_gguf
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, TrainedModel, load_trained
 from model.architectures.wrapped.wrapped_model import WrappedModel
-from node.runtime.home import Home
+from node.storage.home import Home
 from protocol.errors import UserError
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.families.table import FAMILIES

@@ -3,8 +3,8 @@
 At its usual low priority and beside other tests, a rank compiles for longer than rank 0 waits for it.
 """
 
+from node.computing import compute
 from node.learners.cluster.local import _main
-from node.runtime import compute
 
 
 def main(*place: object) -> None:

@@ -6,7 +6,7 @@ Several runs and drafts can have the same file. Each run gets a copy, so it can 
 import shutil
 from pathlib import Path
 
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile, private_files
+from node.storage.layout import HomeFile, OrganiserFile, RunFile, private_files
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import copy_of
 from protocol.run.manifest import Manifest

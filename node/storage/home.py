@@ -17,9 +17,9 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile
-from node.runtime.migrations import migrate_files, migrate_home, migrate_run
-from node.runtime.private_files import take_private_files
+from node.storage.layout import HomeFile, OrganiserFile, RunFile
+from node.storage.migrations import migrate_files, migrate_home, migrate_run
+from node.storage.private_files import take_private_files
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError

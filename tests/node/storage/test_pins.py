@@ -8,14 +8,14 @@ from unittest import mock
 
 import pytest
 
-from node.runtime.layout import RunFile
-from node.runtime.pins import Pins
+from node.storage.layout import RunFile
+from node.storage.pins import Pins
 from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import BlobUnavailableError, serve_blobs
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.simulated.network import MemoryNetwork, MemoryTransport
-from tests.node.runtime.offline_pins import pins_of
+from tests.node.storage.offline_pins import pins_of
 from tests.protocol.samples import identity, virtual
 
 DONOR = identity(2).peer_id
@@ -112,7 +112,7 @@ def test_nothing_is_deleted_if_the_file_is_lost(own: BlobStore, tmp_path: Path, 
 
 def test_a_full_disk_does_not_keep_blobs_from_being_deleted(own: BlobStore, tmp_path: Path) -> None:
     pins = pins_of(own, tmp_path)
-    with mock.patch("node.runtime.pins.write_state", side_effect=OSError(errno.ENOSPC, "full")):
+    with mock.patch("node.storage.pins.write_state", side_effect=OSError(errno.ENOSPC, "full")):
         old, new = (pins.put("snapshots", [data]) for data in (b"old", b"new"))
         pins.release("snapshots", [old])
         assert own.blobs() == [new]

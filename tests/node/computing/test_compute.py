@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from node.runtime.compute import NICENESS, ThreadCompute
+from node.computing.compute import NICENESS, ThreadCompute
 from protocol.errors import OutOfMemoryError, ProtocolError, is_out_of_memory
 
 
@@ -158,8 +158,8 @@ async def test_a_duty_cycle_rests_after_each_computation(monkeypatch: pytest.Mon
     async def sleep(seconds: float) -> None:
         rests.append(seconds)
 
-    monkeypatch.setattr("node.runtime.compute._with_seconds", lambda function: (function(), 2.0))
-    monkeypatch.setattr("node.runtime.compute.asyncio.sleep", sleep)
+    monkeypatch.setattr("node.computing.compute._with_seconds", lambda function: (function(), 2.0))
+    monkeypatch.setattr("node.computing.compute.asyncio.sleep", sleep)
     compute = ThreadCompute()
     assert await compute.timed(int) == (0, 2.0)
     compute.duty = 0.25

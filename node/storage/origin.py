@@ -5,7 +5,7 @@ from typing import Any, Literal
 
 from pydantic import BaseModel
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.helpers.state_files import load_state, write_state
 
 

@@ -10,8 +10,8 @@ import torch
 from model.architectures.presets import PRESETS
 from model.architectures.streaming import place, shallow_copy
 from model.architectures.transformer import Transformer
-from node.runtime import device_choice
-from node.runtime.device_choice import InferenceDevice, _warn_once, usable_device
+from node.computing import device_choice
+from node.computing.device_choice import InferenceDevice, _warn_once, usable_device
 from protocol.errors import DataError, OutOfMemoryError, UserError
 from tests.model.hardware.fake_builds import install
 from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in, refuse_tensors

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import cast
 
-from node.runtime.pins import Pins
+from node.storage.pins import Pins
 from protocol.blobs.store import BlobStore
 from protocol.wire.transport import Transport
 

@@ -21,7 +21,7 @@ from typing import Literal
 
 from pydantic import BaseModel
 
-from node.runtime.layout import RunFile
+from node.storage.layout import RunFile
 from protocol.blobs.donors import Donors
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.blobs.transfer import fetch_blob

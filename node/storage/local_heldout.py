@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from model.data.shards import Tokens, decode_tokens
-from node.runtime.layout import RunFile, peer_folder
+from node.storage.layout import RunFile, peer_folder
 from protocol.errors import DataError
 from protocol.helpers.state_files import load_state, remove_state, write_state
 from protocol.run.manifest import Manifest

@@ -18,9 +18,9 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from node.runtime.layout import HomeFile, OrganiserFile, RunFile, peer_folder
-from node.runtime.origin import RunOrigin, write_origin
-from node.runtime.private_files import discard_private_files, keys_of_drafts, take_private_files
+from node.storage.layout import HomeFile, OrganiserFile, RunFile, peer_folder
+from node.storage.origin import RunOrigin, write_origin
+from node.storage.private_files import discard_private_files, keys_of_drafts, take_private_files
 from protocol.errors import ProtocolError, UserError, VersionError, one_line
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import read_state, write_state

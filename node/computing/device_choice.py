@@ -34,7 +34,7 @@ from model.training.choose_precision import check_optional_kernels, inference_pr
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from model.training.speed_trial import measure_speed
-from node.runtime.compute import release_freed_memory
+from node.computing.compute import release_freed_memory
 from protocol.errors import DataError, OutOfMemoryError, UserError, is_out_of_memory, one_line
 from protocol.run.manifest import Manifest
 

@@ -12,8 +12,8 @@ from node.checkpoints.approved import read_approved
 from node.checkpoints.disk_check import repair_small_files
 from node.limits.own_pause import pause, resume
 from node.limits.settings import read_limits
-from node.runtime.home import Home, keep_certificate, keep_manifest, kept_manifest, read_certificate, read_list
-from node.runtime.local_heldout import read_local_heldout
+from node.storage.home import Home, keep_certificate, keep_manifest, kept_manifest, read_certificate, read_list
+from node.storage.local_heldout import read_local_heldout
 from protocol.errors import UserError, VersionError
 from protocol.helpers.state_files import write_state
 from protocol.identity import RunId
