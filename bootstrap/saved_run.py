@@ -23,7 +23,7 @@ from typing import Any, Literal
 from blake3 import blake3
 
 from bootstrap.creation.large_data import move_sources
-from bootstrap.creation.new_run import RunRequest
+from bootstrap.creation.run_request import RunRequest
 from bootstrap.restarting.run_opening import open_run
 from model.data.reading.folders import iter_paths
 from model.data.reading.local import data_paths

@@ -7,7 +7,8 @@ from pydantic import ValidationError
 from torch import Tensor
 
 from bootstrap.creation.defaults import snapshot_interval_s, with_pace
-from bootstrap.creation.new_run import RunRequest, setting_error, take_section
+from bootstrap.creation.new_run import setting_error, take_section
+from bootstrap.creation.run_request import RunRequest
 from model.formats.weights import decode_metadata, decode_tensors, encode_weights
 from node.learners.script.shared_memory import FROZEN_KEY
 from protocol.blobs.store import BlobStore

@@ -5,8 +5,8 @@ import re
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
+from bootstrap.creation.run_request import RunRequest
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.safe_settings import allowed_settings
 from model.data.tokenizer import Tokenizer
@@ -22,9 +22,6 @@ from protocol.errors import UserError
 from protocol.helpers.safe_text import escaped
 from protocol.identity import BlobId
 from protocol.run.manifest import HUB_NAME, Manifest
-
-if TYPE_CHECKING:
-    from bootstrap.creation.new_run import RunRequest
 
 
 def find_adapters(model: str) -> AdapterFolder | None:

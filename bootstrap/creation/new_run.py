@@ -12,7 +12,7 @@ bootstrap/creation/defaults.py.
 import math
 import os
 from collections.abc import Callable
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Literal
 
@@ -43,6 +43,7 @@ from bootstrap.creation.initial_adapters import (
 from bootstrap.creation.lineage import write_lineage
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
+from bootstrap.creation.run_request import RunRequest
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.creation.source_reader import Progress
 from kernels.frozen_matrix import NF4_BYTES
@@ -54,7 +55,6 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.chat_template import simple_template
 from model.data.encoding import Encoder
 from model.data.end_tokens import find_head, for_frozen_head, with_end_of_turn
-from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.reading.secrets import redact
 from model.data.reasoning import default_thinking, with_default_thinking, with_thinking_switch
 from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
@@ -81,7 +81,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import has_controls
 from protocol.helpers.state_files import write_state
-from protocol.identity import BlobId, Identity, PeerId
+from protocol.identity import BlobId, Identity
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import (
     DataSpec,
@@ -102,53 +102,6 @@ MIN_QUANTIZED_WEIGHTS = 5 * 10**9
 
 Drafts = Callable[[dict[str, Any]], Manifest]
 """Makes the draft of a run with further settings, such as {"inner.lora_rank": 16}. Raises ValueError if they are impossible."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RunRequest:
-    """The organiser's choices. Everything else has a default, which the manifest file shows and explains.
-
-    Attributes:
-        model: a preset, the folder of a pretrained model or of adapters, or a model's name or address on the Hugging Face Hub.
-        from_scratch: whether to take only shape and tokenizer of a pretrained model, and start from random weights.
-        base_bits: of the frozen weights of a run with adapters, 4 or 16; None chooses by the model's size.
-        data: `local` alone, or sources with their weights (model/data/reading/sources.py).
-        own_data: with `local`, the path of the organiser's private data. Only its size affects the run.
-        heldout: the source of the held-out set, or the name of a split of `data`.
-        reading: the columns and the filter for `data` and `heldout`.
-        train_on: see `DataSpec`.
-        heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
-        memorize: whether to hold nothing out, however large the data is (memorizing.py).
-        overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
-        max_chars: use at most this many characters of each source; 0 means all.
-        is_open: whether a bare address is enough to join.
-        length: without one, fine-tuning takes `default_epochs`, and other runs have no end.
-        must_end: whether other runs take `default_epochs` too.
-    """
-
-    name: str
-    organiser: PeerId
-    model: str
-    from_scratch: bool = False
-    base_bits: int | None = None
-    data: list[str]
-    own_data: str | None = None
-    heldout: str | None = None
-    reading: ReadOptions = DEFAULT_READING
-    train_on: Literal["answers", "all"] = "answers"
-    heldout_tokens: int = 0
-    memorize: bool = False
-    seed: int = 0
-    max_chars: int = 0
-    is_open: bool = False
-    length: RunLength = field(default_factory=RunLength)
-    must_end: bool = False
-    overrides: dict[str, Any] | None = None
-
-    @property
-    def has_length(self) -> bool:
-        """Whether the organiser has given a length."""
-        return bool(self.length) or any(name.startswith("sync.total_") for name in self.overrides or {})
 
 
 def make_run(

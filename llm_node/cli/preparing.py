@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 
-from bootstrap.creation.new_run import Drafts, RunRequest, make_run, run_data
+from bootstrap.creation.new_run import Drafts, make_run, run_data
+from bootstrap.creation.run_request import RunRequest
 from llm_node.cli.reports.data_report import data_lines, progress_bar, source_warnings
 from llm_node.cli.reports.estimate_report import data_warnings, steps_lines
 from node.storage.home import Home

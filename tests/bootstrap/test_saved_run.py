@@ -11,8 +11,9 @@ import torch
 from safetensors.torch import save_file
 
 from bootstrap.creation.large_data import PartsJob
-from bootstrap.creation.new_run import RunRequest, planned_run
+from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_request import RunRequest
 from bootstrap.creation.run_sources import run_sources
 from bootstrap.saved_run import IfChanged, WantedRun, continue_or_begin, earlier_name, wanted_by_train
 from llm_node.results.export_folder import write_folder

@@ -11,7 +11,8 @@ import torch
 from torch import Tensor
 
 from bootstrap.creation.custom_run import make_custom_run
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from model.data.batches import heldout_batches
 from model.data.shards import decode_tokens
 from model.data.tokenizer import Tokenizer

@@ -23,8 +23,9 @@ from unittest import mock
 import numpy as np
 import torch
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
 from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_request import RunRequest
 from kernels import float_matmul
 from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import model_settings

@@ -5,7 +5,8 @@ from typing import Any
 
 import torch
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from model.data.tokenizer import train_tokenizer
 from protocol.blobs.store import BlobStore
 from protocol.run.signed_manifest import SignedManifest

@@ -7,7 +7,8 @@ import textwrap
 from pathlib import Path
 from typing import Any
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from protocol.blobs.store import BlobStore
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.signed_manifest import SignedManifest

@@ -18,7 +18,8 @@ from pathlib import Path
 import pytest
 
 from bootstrap.controls import Controls
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from bootstrap.restarting.run_opening import read_manifest
 from bootstrap.serve import ServeOptions, serve_run
 from llm_node.results.trained_model import load_trained

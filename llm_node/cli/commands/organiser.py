@@ -183,8 +183,8 @@ def init(
     Without a length, a run from scratch has no end.
     """
     from bootstrap.creation.custom_run import make_custom_run
-    from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
+    from bootstrap.creation.run_request import RunRequest
     from llm_node.cli.preparing import prepare_run
     from llm_node.cli.reports.descriptions import run_lines
     from llm_node.cli.reports.estimate_report import short_estimate_lines

@@ -188,8 +188,8 @@ def train(
     if output and tensorboard and Path(os.path.realpath(tensorboard)).is_relative_to(os.path.realpath(output)):
         # With the curves in it, the folder would be refused when the same command continues the run.
         raise UserError("the folder of --output is only for the model; name a folder outside it with --tensorboard")
-    from bootstrap.creation.new_run import RunRequest
     from bootstrap.creation.run_length import RunLength, parse_tokens
+    from bootstrap.creation.run_request import RunRequest
     from bootstrap.saved_run import earlier_name
     from llm_node.cli.whole_run.train import Hosting, run_training  # takes seconds, so it comes after the checks
     from node.peer.options import PeerOptions

@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from bootstrap.creation.new_run import RunRequest
 from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_request import RunRequest
 from llm_node.cli.pasting import repeat_option
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.cli.whole_run.demo_answers import answer_lines, score_skills

@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore

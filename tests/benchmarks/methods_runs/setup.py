@@ -12,8 +12,9 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
 from bootstrap.creation.defaults import with_pace
-from bootstrap.creation.new_run import RunRequest, make_run, planned_run
+from bootstrap.creation.new_run import make_run, planned_run
 from bootstrap.creation.run_length import RunLength, with_automatic_length
+from bootstrap.creation.run_request import RunRequest
 from model.data.shards import decode_tokens
 from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import built_files, export_huggingface

@@ -11,8 +11,9 @@ from typer.testing import CliRunner
 
 from bootstrap.amendments.amending import AmendOptions
 from bootstrap.amendments.data_change import token_fractions, with_plan
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
 from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_request import RunRequest
 from bootstrap.data.later_parts import LaterParts
 from llm_node.cli.app import app
 from model.data.reading.options import ReadOptions

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from bootstrap.creation.new_run import RunRequest
+from bootstrap.creation.run_request import RunRequest
 from tests.node.runs import TINY
 from tests.protocol.samples import ORGANISER
 

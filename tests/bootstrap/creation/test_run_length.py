@@ -6,8 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from bootstrap.creation.new_run import RunRequest, make_run, planned_run
+from bootstrap.creation.new_run import make_run, planned_run
 from bootstrap.creation.run_length import RunLength, parse_tokens, with_automatic_length
+from bootstrap.creation.run_request import RunRequest
 from llm_node.cli.reports.descriptions import run_lines
 from llm_node.cli.reports.estimate_report import data_warnings, short_estimate_lines
 from protocol.blobs.store import BlobStore

@@ -10,7 +10,8 @@ import pytest
 import torch
 from torch import nn
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from model.data.batches import Windows
 from model.training.privacy import MAX_NORM, NoisyGradient, check_noise, epsilon
 from protocol.blobs.store import BlobStore

@@ -17,7 +17,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from model.formats.huggingface import WEIGHT_INDEX

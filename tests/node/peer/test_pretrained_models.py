@@ -10,8 +10,9 @@ import pytest
 import torch
 
 from bootstrap.checkpoints.model_check import initial_loss
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
 from bootstrap.creation.run_length import RunLength
+from bootstrap.creation.run_request import RunRequest
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import Sampling, load_trained

@@ -13,7 +13,8 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from bootstrap.creation.new_run import RunRequest, make_run
+from bootstrap.creation.new_run import make_run
+from bootstrap.creation.run_request import RunRequest
 from model.architectures.wrapped.trial import installed_version, run_trial
 from model.architectures.wrapped.trial_worker import reply_to
 from model.architectures.wrapped.wrapped_model import WrappedModel
