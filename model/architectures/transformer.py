@@ -22,7 +22,7 @@ from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import Mask, attention_mask, batch_mask, tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
 from model.architectures.layers.feed_forward import FeedForward
-from model.architectures.layers.loss import head_logits, head_loss
+from model.architectures.layers.loss import HeadInput, HeadLoss, head_logits, head_loss, next_token_loss
 from model.architectures.layers.norm import RMSNorm
 from model.architectures.layers.packed_attention import PackedConversations, takes_starts
 from model.architectures.layers.rotary import RotaryTables, rotary_frequencies, rotary_tables
@@ -233,12 +233,15 @@ class Stage(nn.Module):
         """
         trained, targets = trained_positions(targets)
         trained = None if trained is None else upload(trained, self.device)
-        return self._summed_head_loss(hidden, trained, upload(targets, self.device)) / len(targets)
+        head = self._head_input(hidden, trained)
+        return head_loss(head.hidden, head.weight, upload(targets, self.device), token_rows=head.token_rows) / len(
+            targets
+        )
 
-    def _summed_head_loss(self, hidden: Tensor, trained: Tensor | None, targets: Tensor) -> Tensor:
+    def _head_input(self, hidden: Tensor, trained: Tensor | None) -> HeadInput:
         rows = hidden.flatten(0, 1)
         normed = self.model.norm(rows if trained is None else rows.index_select(0, trained))
-        return head_loss(normed, self.head_weight, targets, token_rows=self.head_rows)
+        return HeadInput(normed, self.head_weight, token_rows=self.head_rows)
 
 
 class BatchToken(NamedTuple):
@@ -318,10 +321,10 @@ class Transformer(Stage):
         """
         return self.summed_loss(self.plan(tokens).to(self.device)) / num_targets(tokens)
 
-    def summed_loss(self, batch: Batch) -> Tensor:
-        """The cross entropy in nats, summed over the targets of a batch on this device. This does not wait for the device."""
+    def summed_loss(self, batch: Batch, loss: HeadLoss = next_token_loss) -> Tensor:
+        """The `loss` in nats, summed over a batch on this device. This does not wait for the device."""
         hidden = self.forward_planned(self.model.embed_tokens(batch.ids).float(), batch)
-        return self._summed_head_loss(hidden, batch.trained, batch.targets)
+        return loss(self._head_input(hidden, batch.trained), batch)
 
 
 def trained_parameters(model: nn.Module) -> dict[str, nn.Parameter]:

@@ -23,22 +23,27 @@ def positions(tokens: Tensor) -> Tensor:
     return columns - (columns * (~tokens >= START)).cummax(dim=1).values
 
 
-def one_per_row(tokens: Tensor) -> list[Tensor]:
+def one_per_row(tokens: Tensor, *, values: Tensor | None = None) -> list[Tensor]:
     """Batches in which each row has one conversation of `tokens`, for models that cannot keep packed ones apart.
 
     Conversations of similar length share a batch, so padding adds at most a third. Plain text is returned as it is.
+
+    Args:
+        values: one for each token. They are returned in place of the tokens, with the padding −1.
     """
+    values = tokens if values is None else values
     if not is_packed(tokens):
-        return [tokens]
+        return [values]
     is_start = ~tokens >= START
     is_start[:, 0] = True
-    chunks = tokens.flatten().tensor_split(is_start.flatten().nonzero()[1:, 0].tolist())
+    starts = is_start.flatten().nonzero()[1:, 0].tolist()
+    parts = zip(tokens.flatten().tensor_split(starts), values.flatten().tensor_split(starts), strict=True)
     groups: list[list[Tensor]] = []
-    for chunk in sorted((part for part in chunks if (part[1:] >= 0).any()), key=len, reverse=True):
+    for chunk in sorted((part for own, part in parts if (own[1:] >= 0).any()), key=len, reverse=True):
         if not groups or 4 * len(chunk) < 3 * len(groups[-1][0]):
             groups.append([])
         groups[-1].append(chunk)
-    return [pad_sequence(group, batch_first=True, padding_value=~0) for group in groups] or [tokens]
+    return [pad_sequence(group, batch_first=True, padding_value=~0) for group in groups] or [values]
 
 
 def is_packed(tokens: Tensor) -> bool:

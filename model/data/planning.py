@@ -72,6 +72,8 @@ class Batch:
         ends: for a tree with a mask, [U], the index after each token's last descendant. Its order is depth-first.
         copies: for a tree with `starts`, the index in `ids` of each token of the whole conversations.
         originals: [U], the index in `copies` of each token's first copy.
+        labels: [N], a number for each target, which the objective chooses (model/training/objective.py); −1 for padding.
+        extras: any further numbers for the objective. They must fit into int32, and their shape is part of the batch's.
         groups: for a model that cannot keep conversations apart, the shapes of the passes into which `ids` [1, U] is divided.
         places: [B · T], the index in `ids` of each token of the sequences, or −1 if it is left out. None if `ids` are
             the sequences themselves. This stays on the host.
@@ -86,6 +88,8 @@ class Batch:
     ends: Tensor | None = None
     copies: Tensor | None = None
     originals: Tensor | None = None
+    labels: Tensor | None = None
+    extras: Tensor | None = None
     groups: tuple[torch.Size, ...] = ()
     places: _Indices | None = field(default=None, repr=False)
 
@@ -102,6 +106,15 @@ class Batch:
     def shape(self) -> Hashable:
         """Batches of one kind and shape differ only in their `values`."""
         return self.max_length, self.groups, *(tensor.shape for tensor in self._tensors.values())
+
+    def with_labels(self, labels: Tensor, *, tokens: Tensor) -> Batch:
+        """This batch with one of the int64 `labels` [B, T + 1] for each target. It was planned for `tokens`."""
+        if self.groups:
+            parts = zip(one_per_row(tokens), one_per_row(tokens, values=labels), strict=True)
+            found = torch.cat([part[:, 1:][group[:, 1:] >= 0] for group, part in parts])
+        else:
+            found = labels[:, 1:][tokens[:, 1:] >= 0]
+        return replace(self, labels=F.pad(found, (0, len(self.targets) - len(found)), value=-1))
 
     def values(self) -> Tensor:
         """All tensors as one int32 vector, so that one copy takes them to a device."""

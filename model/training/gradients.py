@@ -23,7 +23,6 @@ from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.layers.checkpointing import activation_budget
 from model.architectures.transformer import enable_activation_checkpointing
 from model.data.batch_format import is_packed
-from model.data.batches import num_targets
 from model.hardware.devices import empty_cache, is_cpu, record_event, synchronize
 from model.training.flat_parameters import FlatParameters
 from model.training.passes import Passes
@@ -71,7 +70,7 @@ class Gradients:
         """Compute the gradient of the mean loss of `sequences`, int64 [B, T + 1].
 
         Returns:
-            This loss, in nats per token.
+            This loss, in nats per token, or per whatever else the objective counts.
 
         Raises:
             OutOfMemoryError: there is not enough memory for a single sequence.
@@ -121,8 +120,10 @@ class Gradients:
 
     def _try(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, Tensor]:
         self.vector.zero_()
-        losses = yield from (self._in_threads if is_cpu(self._device) else self._in_turn)(sequences, must_pause)
-        count = num_targets(sequences)
+        objective = self._passes.objective
+        compute = self._in_threads if is_cpu(self._device) else self._in_turn
+        losses = yield from compute(objective.begin_step(sequences), must_pause)
+        count = objective.count(sequences)
         self.vector.mul_(1.0 / (count * self._mixed.loss_scale))
         return torch.stack(losses).sum() / count
 

@@ -13,9 +13,11 @@ from torch import Tensor
 
 from kernels.graphs import Graphs
 from model.architectures.language_model import LanguageModel
+from model.architectures.layers.loss import HeadLoss
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.planning import Batch
 from model.training.mixed_precision import MixedPrecision
+from model.training.objective import Objective
 
 logger = logging.getLogger(__name__)
 
@@ -27,6 +29,7 @@ class Passes:
     """Adds gradients to those of a model's parameters.
 
     Args:
+        objective: by default the cross entropy of the next token.
         summed_loss: by default that of the model.
         one_pass: gives a block around each pass (see `OffloadedModel`).
         may_compile: is called once, after the first passes. If it returns True, a wrapped model compiles its layers.
@@ -38,13 +41,15 @@ class Passes:
         *,
         mixed: MixedPrecision,
         graphs: Graphs | None = None,
-        summed_loss: Callable[[Batch], Tensor] | None = None,
+        objective: Objective | None = None,
+        summed_loss: Callable[[Batch, HeadLoss], Tensor] | None = None,
         one_pass: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext,
         may_compile: Callable[[], bool] | None = None,
     ) -> None:
         self.model = model
         self.mixed = mixed
         self.graphs = graphs or Graphs(model.device)
+        self.objective = objective or Objective()
         self._summed_loss = summed_loss or model.summed_loss
         self._one_pass = one_pass
         self._may_compile = may_compile
@@ -59,6 +64,7 @@ class Passes:
         self._compile_if_due()
         with self.mixed.autocast():
             batch = self.model.plan(sequences, has_fixed_shapes=self.graphs.is_on)
+        batch = self.objective.plan(batch, sequences)
         if batch.groups and self.graphs.is_on:  # hardly any of their shapes would come again
             self.graphs.is_on = False
         kind = batch.kind, self.mixed.precision, self.mixed.loss_scale, weight, self.model.tunes_kernels and batch.shape
@@ -68,7 +74,7 @@ class Passes:
     def _forward_backward(self, batch: Batch, weight: float, values: Tensor) -> Tensor:
         with self._one_pass():
             with self.mixed.autocast():
-                loss = self._summed_loss(batch.with_values(values)) * weight
+                loss = self._summed_loss(batch.with_values(values), self.objective.summed_loss) * weight
             (loss * self.mixed.loss_scale).backward()  # type: ignore[no-untyped-call]
         return loss.detach()
 

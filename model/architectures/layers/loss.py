@@ -1,4 +1,4 @@
-"""The cross entropy of the output head, computed in chunks of positions.
+"""The loss of the output head, computed in chunks of positions.
 
 The logits of all positions and their gradient would be the largest arrays of a small model. So the gradient of a chunk
 is computed in the forward pass.
@@ -7,8 +7,8 @@ N positions, V vocabulary, W width.
 """
 
 import functools
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -19,8 +19,38 @@ from kernels.frozen_matrix import matmul, matmul_transposed
 from model.architectures.activation_memory import chunk_positions
 from model.architectures.layers.precision import matmul_dtype
 from model.architectures.layers.token_rows import TokenRows
+from model.data.planning import Batch
 
 _GPU_BLOCK_ROWS = 8192
+
+type ChunkLoss = Callable[[Tensor, slice], tuple[Tensor, Tensor]]
+"""Takes the logits [n, V] of a slice of the positions, before any cap. Returns their summed loss in fp32, and its gradient
+[n, V] in their dtype, which may overwrite them. There is no autograd."""
+
+
+class HeadInput(NamedTuple):
+    """The logits `hidden @ weight.T` of the trained positions, not yet computed. See `head_loss` for the fields."""
+
+    hidden: Tensor
+    weight: Tensor
+    cap: float = 0.0
+    token_rows: TokenRows | None = None
+
+    def summed(self, chunk_loss: ChunkLoss) -> Tensor:
+        """The sum of `chunk_loss` over all positions, an fp32 scalar that can be differentiated."""
+        weight = self.weight if torch.is_grad_enabled() else self.weight.detach()  # else its gradient would be computed
+        ids, trained = (None, None) if self.token_rows is None else self.token_rows.added_to(weight)
+        loss: Tensor = _ChunkedLoss.apply(self.hidden, weight, trained, ids, chunk_loss)
+        return loss
+
+
+type HeadLoss = Callable[[HeadInput, Batch], Tensor]
+"""The summed loss of a batch (model/training/objective.py)."""
+
+
+def next_token_loss(head: HeadInput, batch: Batch) -> Tensor:
+    """The cross entropy, summed over the batch's targets."""
+    return head_loss(head.hidden, head.weight, batch.targets, cap=head.cap, token_rows=head.token_rows)
 
 
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0, token_rows: TokenRows | None = None) -> Tensor:
@@ -54,11 +84,8 @@ def head_loss(
     Returns:
         fp32 scalar.
     """
-    if not torch.is_grad_enabled():
-        weight = weight.detach()  # otherwise its gradient would be computed
-    ids, trained = (None, None) if token_rows is None else token_rows.added_to(weight)
-    loss: Tensor = _ChunkedLoss.apply(hidden, weight, trained, ids, targets, cap)
-    return loss
+    head = HeadInput(hidden, weight, cap, token_rows)
+    return head.summed(lambda logits, chunk: cross_entropy(logits, targets[chunk], cap))
 
 
 class _ChunkedLoss(torch.autograd.Function):
@@ -71,8 +98,7 @@ class _ChunkedLoss(torch.autograd.Function):
         weight: Tensor,
         trained: Tensor | None,
         ids: Tensor | None,
-        targets: Tensor,
-        cap: float,
+        chunk_loss: ChunkLoss,
     ) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
@@ -88,7 +114,7 @@ class _ChunkedLoss(torch.autograd.Function):
                 logits = _logits(rows, blocks)
                 if trained is not None and ids is not None:
                     logits.index_copy_(1, ids, (hidden[chunk].float() @ trained.T).to(dtype))
-                loss, grad_logits = cross_entropy(logits, targets[chunk], cap)
+                loss, grad_logits = chunk_loss(logits, chunk)
                 del logits
                 total += loss
                 if ids is not None:
@@ -109,7 +135,7 @@ class _ChunkedLoss(torch.autograd.Function):
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
         # In place, because the gradient of the weight is large.
-        return *(None if grad is None else grad.mul_(grads[0]) for grad in ctx.saved_tensors), None, None, None
+        return *(None if grad is None else grad.mul_(grads[0]) for grad in ctx.saved_tensors), None, None
 
 
 def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:

@@ -19,7 +19,7 @@ from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.compiling import LayerCompiler
 from model.architectures.layers.attention_mask import tree_mask
 from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
-from model.architectures.layers.loss import head_logits, head_loss
+from model.architectures.layers.loss import HeadInput, HeadLoss, head_logits, next_token_loss
 from model.architectures.layers.packed_attention import takes_starts
 from model.architectures.layers.token_rows import TokenRows, add_token_rows
 from model.architectures.wrapped.experts import forward_of_experts, has_experts
@@ -167,7 +167,7 @@ class WrappedModel(nn.Module):
         """See `Transformer.loss`."""
         return self.summed_loss(self.plan(tokens).to(self.device)) / num_targets(tokens)
 
-    def summed_loss(self, batch: Batch) -> Tensor:
+    def summed_loss(self, batch: Batch, loss: HeadLoss = next_token_loss) -> Tensor:
         """See `Transformer.summed_loss`. In a mixture of experts, the gradient includes that of the load-balancing loss."""
         shapes = batch.groups or (batch.ids.shape,)
         parts = torch.split(batch.ids.flatten(), [shape.numel() for shape in shapes])
@@ -176,12 +176,12 @@ class WrappedModel(nn.Module):
         )
         rows = torch.cat([inputs.flatten(0, 1) for inputs in hidden]) if batch.groups else hidden[0].flatten(0, 1)
         rows, weight = self._without_bias(rows if batch.trained is None else rows.index_select(0, batch.trained))
-        loss = head_loss(rows, weight, batch.targets, cap=self.findings.logit_cap, token_rows=self.head_rows)
+        total = loss(HeadInput(rows, weight, self.findings.logit_cap, self.head_rows), batch)
         found = (getattr(output, "aux_loss", None) for output in outputs)
-        # Each is zero, so the loss stays the cross entropy.
+        # Each is zero, so the value of the loss stays the same.
         if balances := [balance - balance.detach() for balance in found if isinstance(balance, Tensor)]:
-            return loss + self._balance_weight * (batch.targets >= 0).sum() * torch.stack(balances).mean()
-        return loss
+            return total + self._balance_weight * (batch.targets >= 0).sum() * torch.stack(balances).mean()
+        return total
 
     def _options(self, batch: Batch) -> dict[str, Any]:
         options: dict[str, Any] = {"output_router_logits": True} if self._balance_weight else {}

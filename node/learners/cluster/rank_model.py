@@ -13,6 +13,7 @@ from torch import Tensor
 from torch import distributed as dist
 
 from kernels.graphs import Graphs
+from model.architectures.layers.loss import HeadLoss, next_token_loss
 from model.architectures.layers.precision import Precision
 from model.architectures.lora import use_int8
 from model.architectures.transformer import enable_activation_checkpointing
@@ -113,7 +114,12 @@ class RankModel(ABC):
         """The loss in nats, summed over the trained tokens of `sequences`, int64 [B, T + 1]."""
         self._graphs.release()  # a rank cannot try again if memory runs out
         parts = self._own_parts(sequences)
-        return self._sum([weight * self._summed_loss(self._model.plan(own).to(self._device)) for own, weight in parts])
+        return self._sum(
+            [
+                weight * self._summed_loss(self._model.plan(own).to(self._device), next_token_loss)
+                for own, weight in parts
+            ]
+        )
 
     def _own_parts(self, sequences: Tensor) -> Iterator[tuple[Tensor, float]]:
         """This rank's sequences, with the weight of their loss. All ranks must make the same passes, so a rank without any
@@ -128,7 +134,7 @@ class RankModel(ABC):
         return float(total)
 
     @abstractmethod
-    def _allocate(self) -> Callable[[Batch], Tensor]:
+    def _allocate(self) -> Callable[[Batch, HeadLoss], Tensor]:
         """Give the model its memory on the device; returns what computes the summed loss of a batch."""
 
     @abstractmethod

@@ -10,6 +10,7 @@ from typing import Any
 from torch import Tensor
 from torch import distributed as dist
 
+from model.architectures.layers.loss import HeadLoss
 from model.data.planning import Batch
 from model.training.flat_parameters import FlatParameters
 from model.training.optimizer import build_optimizer
@@ -19,7 +20,7 @@ from node.learners.cluster.rank_model import OptimizerState, RankModel
 class ReplicatedModel(RankModel):
     """This rank's copy of the model and of its optimizer."""
 
-    def _allocate(self) -> Callable[[Batch], Tensor]:
+    def _allocate(self) -> Callable[[Batch, HeadLoss], Tensor]:
         self._model.to_empty(device=self._device)
         self._gradient = FlatParameters(self._model).new_gradient()
         return self._model.summed_loss

@@ -16,6 +16,7 @@ from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor import DTensor
 
 from model.architectures.language_model import LanguageModel
+from model.architectures.layers.loss import HeadLoss
 from model.data.planning import Batch
 from model.training.moments import Moments
 from model.training.optimizer import InnerOptimizer, parameter_groups, scalar_names
@@ -32,8 +33,8 @@ class _LossModule(nn.Module):
         super().__init__()
         self.model = model
 
-    def forward(self, batch: Batch) -> Tensor:
-        return self.model.summed_loss(batch)
+    def forward(self, batch: Batch, loss: HeadLoss) -> Tensor:
+        return self.model.summed_loss(batch, loss)
 
 
 class ShardedModel(RankModel):
@@ -41,7 +42,7 @@ class ShardedModel(RankModel):
 
     _optimizer: ShardedOptimizer
 
-    def _allocate(self) -> Callable[[Batch], Tensor]:
+    def _allocate(self) -> Callable[[Batch, HeadLoss], Tensor]:
         self._loss = _LossModule(self._model)
         mesh = DeviceMesh.from_group(self._group, self._device.type)
         # With autocast alone, autograd would keep a 16-bit copy of all weights on each rank.

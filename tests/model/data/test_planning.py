@@ -222,3 +222,13 @@ def test_a_common_prompt_is_computed_once_and_padding_is_not() -> None:
 )
 def test_other_batches_are_computed_as_they_are(batch: Tensor) -> None:
     assert computed_tokens(batch) == batch[:, 1:].numel()
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_each_label_stays_with_its_target(name: str) -> None:
+    layout = replace(LAYOUTS[name][0], has_fixed_shapes=name != "groups")
+    for tokens in random_batches():
+        places = torch.arange(tokens.numel()).view_as(tokens)
+        batch = plan_batch(tokens, layout).with_labels(places, tokens=tokens)
+        assert batch.labels is not None
+        assert torch.equal(tokens.flatten()[batch.labels].where(batch.labels >= 0, -1), batch.targets.clamp(min=-1))

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 from kernels import int8
+from model.architectures.layers.loss import HeadLoss
 from model.architectures.layers.precision import Precision
 from model.architectures.lora import adapters_of, add_adapters, use_int8
 from model.architectures.transformer import Transformer
@@ -50,10 +51,10 @@ def test_if_memory_runs_out_the_micro_batch_size_is_halved(tmp_path: Path, caplo
     plain = learner_of(signed.manifest, store)
     most, compute = 2, Transformer.summed_loss
 
-    def summed_loss(model: Transformer, batch: Batch) -> torch.Tensor:
+    def summed_loss(model: Transformer, batch: Batch, loss: HeadLoss) -> torch.Tensor:
         if len(batch.ids) > most:
             raise RuntimeError("DefaultCPUAllocator: can't allocate memory: you tried to allocate 8000 bytes.")
-        return compute(model, batch)
+        return compute(model, batch, loss)
 
     with mock.patch.object(Transformer, "summed_loss", summed_loss):
         small = learner_of(signed.manifest, store)
