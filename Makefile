@@ -9,7 +9,7 @@ export PYTHONDONTWRITEBYTECODE =
 # .ci/install-programs puts llama.cpp, Ollama and others here. They come last, so that they replace no other program.
 export PATH := $(PATH)$(shell for bin in "$${XDG_CACHE_HOME:-$$HOME/.cache}"/llm-node-ci/*/bin; do test -d "$$bin" && printf ':%s' "$$bin"; done)
 
-.PHONY: demo test test-slow test-all test-gpu test-cuda durations coverage check figures bench clean
+.PHONY: demo test test-slow test-all test-release test-oldest test-gpu test-cuda durations coverage check figures bench clean
 
 # pip would compile all Python files, one after the other, which takes as long as the rest of the installation.
 # Python compiles the files that it needs.
@@ -60,7 +60,10 @@ test-slow: .venv/extra-test-slow ## the tests marked slow; 45 minutes on 2 cores
 	@$(SLOW_TESTS) -m 'slow and not (very_slow or gpu)' $(ARGS)
 
 test-all: .venv/extra-test-slow  ## the fast, the slow and the very slow tests
-	@$(SLOW_TESTS) -m 'not gpu' $(ARGS)
+	@$(SLOW_TESTS) -m 'not (release or gpu)' $(ARGS)
+
+test-release: .venv/extra-test-slow  ## whether exports are the trained models, with real models and all pairs of features; 2 hours
+	@$(BIN)/python -m pytest -n 2 -m release $(ARGS)
 
 durations: .venv/extra-test      ## store the durations of the last slow tests; they decide which ones run only nightly
 	@$(BIN)/python -m tests.tiers build/slow-tests.json
@@ -76,18 +79,31 @@ coverage: .venv/extra-test-slow  ## branch coverage of the fast and the slow tes
 test-gpu: .venv/extra-test-slow  ## the tests that need a real GPU; `make test-slow` runs most of them on an emulated GPU
 	@TEST_REAL_GPU=1 $(BIN)/python -m pytest -m gpu $(ARGS)
 
-# The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, and .venv may have the build for CPUs.
-# Three equals signs exclude the build "+cpu".
-CUDA_TORCH := torch===2.16.0
-.venv-cuda/installed: $(SOURCES)
-	@echo "Installing $(CUDA_TORCH) with CUDA into .venv-cuda: about 3 GB of downloads"
-	@test -x $(@D)/bin/pip || $(PYTHON) -m venv $(@D)
+# A further environment for the tests, with the Python $(1) and the torch $(2).
+define environment
+	@echo "Installing $(2) into $(@D): up to 3 GB of downloads"
+	@test -x $(@D)/bin/pip || $(1) -m venv $(@D)
 	@grep -v '^torch==' constraints.txt > $(@D)/constraints.txt
 	@$(@D)/bin/python -m pip install --quiet --no-compile --disable-pip-version-check --constraint $(@D)/constraints.txt \
-	  $(CUDA_TORCH) --editable '.[test]'
+	  '$(2)' --editable '.[test]'
 	@touch $@
+endef
 
-test-cuda: .venv-cuda/installed  ## compiling and memory with torch's CUDA build, without a GPU; only on Linux
+# Some GPUs need the oldest Python and torch that pyproject.toml allows (docs/start/install.md).
+OLDEST_PYTHON ?= python3.14
+.venv-oldest/installed: $(SOURCES)
+	@$(OLDEST_PYTHON) --version || { echo "Install Python 3.14, or name it: make test-oldest OLDEST_PYTHON=PATH"; exit 1; }
+	$(call environment,$(OLDEST_PYTHON),torch==2.14.*)
+
+test-oldest: .venv-oldest/installed  ## the fast tests with Python 3.14 and torch 2.14
+	@.venv-oldest/bin/python -m pytest -n 3 $(PARALLEL) $(ARGS)
+
+# The stub in tests/cuda needs a build of torch for CUDA 13. It takes 6 GB, and .venv may have the build for CPUs.
+# Three equals signs exclude the build "+cpu".
+.venv-cuda/installed: $(SOURCES)
+	$(call environment,$(PYTHON),torch===2.16.0)
+
+test-cuda: .venv-cuda/installed  ## compiling and memory with torch's CUDA build, without a GPU; only on Linux; 45 minutes
 	@.venv-cuda/bin/python -m pytest tests/cuda $(ARGS)
 
 check: .venv/extra-check         ## code style, types, imports between packages, and the published figures
@@ -107,7 +123,7 @@ figures: .venv/extra-check       ## write the generated pages and the plots, fro
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack churn clock delivery faults finetune interfaces joining library methods pipeline scale size skipping sync training
+NAMES ?= attack churn clock faults finetune interfaces joining library methods pipeline scale size skipping sync training
 bench: .venv/extra-bench $(if $(filter finetune interfaces,$(NAMES)),build/tasks) $(if $(filter gpu,$(NAMES)),build/novels)  ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
@@ -140,12 +156,14 @@ FAULTS := $(BIN)/python -m tests.benchmarks.faults --first-seed=$(FIRST_SEED) --
 ci-nightly: .venv/extra-test-slow  ## every night; budget: 3 hours on 2 cores; all parts run even if one fails
 	@status=0; \
 	  $(TIMED) "make test-all" $(MAKE) test-all || status=1; \
+	  $(TIMED) "make test-oldest" $(MAKE) test-oldest || status=1; \
 	  $(TIMED) "new seeds of the random faults" $(FAULTS) || status=1; \
 	  $(TIMED) "new seeds with stages" $(FAULTS) --kind=stages || status=1; \
 	  $(TIMED) "make test-cuda" $(MAKE) test-cuda || status=1; \
 	  exit $$status
 
-ci-release: .venv/extra-bench build/novels build/tasks  ## before a release; budget: 7 hours on 2 idle cores; ARGS=clock runs a part
+ci-release: .venv/extra-bench build/novels build/tasks  ## before a release; budget: 7 hours on 2 idle cores; ARGS=clock runs one benchmark
+	@$(if $(ARGS),,$(TIMED) "make test-release" $(MAKE) test-release)
 	@$(TIMED) "the benchmarks that the README quotes" $(BIN)/python -m tests.benchmarks.release --novels=build/novels $(ARGS)
 	@$(BIN)/python -m tests.figures --curves
 
@@ -168,4 +186,4 @@ build/tasks: | .venv/running
 	@mv $@.partial $@
 
 clean:
-	rm -rf .venv .venv-cuda build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run
+	rm -rf .venv .venv-cuda .venv-oldest build *.egg-info .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache demo-run

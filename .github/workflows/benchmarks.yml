@@ -8,11 +8,16 @@ permissions:
   contents: read
 
 jobs:
+  tests:
+    uses: ./.github/workflows/tier.yml
+    with:
+      target: test-release
+
   benchmarks:
     strategy:
       fail-fast: false
       matrix:  # as in tests/benchmarks/release.py; together, they could exceed the time limit of one job
-        name: [clock, delivery, finetune, methods, scale, sync]
+        name: [clock, finetune, methods, scale, sync]
     uses: ./.github/workflows/tier.yml
     with:
       target: ci-release

@@ -12,7 +12,6 @@ import sys
 _LONE_RUNS = "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"
 README_ROWS = {
     "clock": (),
-    "delivery": (),
     "finetune": ("1700m_one_epoch", "friend"),
     "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "ours_less_traffic"),
     "scale": ("public_128",),

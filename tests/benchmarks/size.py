@@ -53,7 +53,7 @@ from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
 from tests.model.formats.real_models import download
 
 LARGE = "HuggingFaceTB/SmolLM2-1.7B-Instruct"
-TABLE = Path(__file__).parent / "delivery_runs" / "requests.csv"
+TABLE = Path(__file__).parent / "size_runs" / "requests.csv"
 _TASK = f"--data={TABLE}", "--prompt-column=request", "--answer-column=category", "--lora=16"
 _NUM_GRADIENTS = 3
 

@@ -2,7 +2,7 @@
 
 A new row gets these checks without further code: the loss, gradient and generation beside `transformers`
 (tests/model/architectures), the probabilities in llama.cpp (tests/model/formats), and the whole way from `train` to llama.cpp
-(the row `families` of the benchmark `delivery`). That fills the table in docs/guides/models.md.
+(tests/delivery/families.py). It is also listed in docs/guides/models.md.
 """
 
 from collections.abc import Callable, Mapping

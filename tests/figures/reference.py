@@ -16,6 +16,7 @@ from llm_node.cli.help import option_sections, usage
 from node.storage import layout
 from protocol.run.manifest import InnerSpec, ModelSpec, PipelineSpec, Section, SyncSpec
 from tests import ROOT
+from tests.families.table import FAMILIES
 
 SETTABLE: dict[str, type[Section]] = {
     "inner": InnerSpec,
@@ -168,3 +169,9 @@ def _escaped(text: str) -> str:
     parts = inspect.cleandoc(text).split("`")
     parts[::2] = [html.escape(part, quote=False).replace("] [", "] &#91;") for part in parts[::2]]
     return "`".join(parts)
+
+
+def families() -> str:
+    """The tested families of models, as one paragraph."""
+    titles = (row.title + " (no GGUF)" * (not row.has_gguf) for row in FAMILIES.values())
+    return "; ".join(sorted(titles, key=str.casefold)) + "."

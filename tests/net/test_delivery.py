@@ -1,4 +1,4 @@
-"""A few cases of the benchmark `delivery`: the user gets the model that was trained."""
+"""The user gets the model that was trained. tests/delivery has the checks, and the cases that run before a release."""
 
 import itertools
 import signal
@@ -6,22 +6,21 @@ from pathlib import Path
 
 import pytest
 
-from tests.benchmarks.delivery_runs.cases import FACTORS, INVALID_PAIRS, ROWS, DeliveryCase, pairwise_cases
-from tests.benchmarks.delivery_runs.checks import check_case
-from tests.benchmarks.delivery_runs.commands import Commands
-from tests.benchmarks.delivery_runs.families import FAMILY_CASES, check_family
-from tests.benchmarks.delivery_runs.small_base import small_base
+from tests.delivery.cases import FACTORS, INVALID_PAIRS, PAIRWISE_CASES, ROWS, DeliveryCase
+from tests.delivery.checks import check_case
+from tests.delivery.commands import Commands
+from tests.delivery.families import FAMILY_CASES, check_family
+from tests.delivery.small_base import small_base
 from tests.model.formats.llama_cpp import needs_llama_cpp
 from tests.waiting import eventually_blocking
 
 FAMILIES_FOR_EACH_CHANGE = "qwen3_5", "gpt_oss+reasoning"
 
 
-@pytest.mark.slow
 def test_the_cases_have_all_valid_pairs_and_no_others() -> None:
     factors = [*FACTORS.values(), ("merged", "adapter", "gguf")]
     invalid = [*INVALID_PAIRS, {"scratch", "adapter"}, {"all", "adapter"}]
-    exports = [{*case.levels, format} for case in pairwise_cases() for format in case.formats]
+    exports = [{*case.levels, format} for case in map(DeliveryCase.parse, PAIRWISE_CASES) for format in case.formats]
     for two_factors in itertools.combinations(factors, 2):
         for pair in map(set, itertools.product(*two_factors)):
             assert any(pair <= levels for levels in exports) == (pair not in invalid), pair
@@ -52,8 +51,7 @@ def base(tmp_path_factory: pytest.TempPathFactory) -> Path:
     ids=str,
 )
 def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_path: Path) -> None:
-    result = check_case(case, model=str(base), folder=tmp_path)
-    assert not result["problems"], result
+    check_case(case, model=str(base), folder=tmp_path)
 
 
 @pytest.mark.net
@@ -66,5 +64,4 @@ def test_each_export_is_the_trained_model(case: DeliveryCase, base: Path, tmp_pa
     ],
 )
 def test_a_family_reaches_the_programs_of_its_users(case: str, tmp_path: Path) -> None:
-    result = check_family(case, folder=tmp_path)
-    assert not result["problems"], result
+    check_family(case, folder=tmp_path)

@@ -26,11 +26,11 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from protocol.run.sizes import exchange_plan
 from protocol.run.step_rule import StepConditions
-from tests.benchmarks.delivery_runs.cases import REAL_MODEL
 from tests.benchmarks.methods_runs.figures import on_one_core
 from tests.benchmarks.methods_runs.rows import ADAMW, EQUAL8
 from tests.benchmarks.methods_runs.setup import Setup
 from tests.benchmarks.results import Figures
+from tests.delivery.cases import REAL_MODEL
 from tests.node.learners.learners import batches_of, device_learner
 from tests.protocol.samples import ORGANISER
 

@@ -15,10 +15,10 @@ from pathlib import Path
 from llm_node.results.forgetting import GENERAL_QUESTIONS, is_correct
 from tests import ROOT
 from tests.benchmarks.clock_runs.commands import NETWORK, Command
-from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
-from tests.benchmarks.delivery_runs.tasks import Questions, name_task
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter
+from tests.delivery.judges import TransformersJudge, accuracy
+from tests.delivery.tasks import Questions, name_task
 from tests.model.formats.real_models import download
 
 LITTLE_MEMORY_GIB = 2

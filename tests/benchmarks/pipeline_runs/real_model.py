@@ -1,6 +1,6 @@
 """The row `real` of pipeline.py: an organiser with too little memory follows the advice of `train`, with two friends.
 
-The task, its length and its judge are those of the row `full` of the benchmark `delivery`. `announced_mib` is what the
+The task, its length and its judge are those of the row `full` in tests/delivery/cases.py. `announced_mib` is what the
 organiser has and what `train` asks of each friend. `run_agrees` says whether the waiting run asks for the same.
 `announced_over_sent` compares each friend's announced upload, for the real tokens and time, with the bytes on its link.
 `alone_gib` and `expected_tokens_per_s` are quoted from the advice.
@@ -13,12 +13,12 @@ import time
 from pathlib import Path
 
 from tests.benchmarks.clock_runs.commands import Command
-from tests.benchmarks.delivery_runs.cases import REAL_MODEL
-from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
-from tests.benchmarks.delivery_runs.tasks import note_task, write_conversations
 from tests.benchmarks.pipeline_runs.machines import STARTING_S, MachineGroup, held_stages, machine_group
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter, tokens_per_s
+from tests.delivery.cases import REAL_MODEL
+from tests.delivery.judges import TransformersJudge, accuracy
+from tests.delivery.tasks import note_task, write_conversations
 from tests.model.formats.real_models import download
 
 ORGANISER_GIB = "2.42"

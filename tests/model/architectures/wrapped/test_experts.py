@@ -18,7 +18,7 @@ from model.formats.weights import decode_tensors, encode_weights
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_optimizations import MemoryOptimizations
 from protocol.errors import UserError
-from tests.benchmarks.delivery_runs.judges import TransformersJudge
+from tests.delivery.judges import TransformersJudge
 from tests.families.publishing import to_mxfp4
 from tests.families.table import QWEN3_30B
 from tests.llm_node.results.exports import checked, started

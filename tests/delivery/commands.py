@@ -27,8 +27,8 @@ from model.training.recipe_trial import RecipeTrial
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.steps import PipelineSteps
 from tests import ROOT
-from tests.benchmarks.delivery_runs.cases import DeliveryCase
-from tests.benchmarks.delivery_runs.tasks import Task, pretraining_conversations, write_conversations
+from tests.delivery.cases import DeliveryCase
+from tests.delivery.tasks import Task, pretraining_conversations, write_conversations
 from tests.events import check_names
 from tests.gpu.emulated.spec import KIND, GpuSpec
 from tests.gpu.gpu import Gpu
@@ -236,7 +236,7 @@ def _schedule_options(case: DeliveryCase) -> list[str]:
 def _run_in_folder(program: Callable[[], None], folder: Path) -> None:
     os.chdir(folder)
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
-    print("$", *sys.argv, flush=True)
+    print("$", *sys.argv, flush=True)  # noqa: T201
     program()
 
 

@@ -12,7 +12,7 @@ from typing import Any
 import tokenizers
 import torch
 
-from tests.benchmarks.delivery_runs.tasks import Conversation, pretraining_conversations
+from tests.delivery.tasks import Conversation, pretraining_conversations
 
 FAMILIES = {"decoder": "llama", "wrapped": "granite"}
 NUM_LAYERS = 2

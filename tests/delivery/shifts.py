@@ -1,4 +1,4 @@
-"""The row `shifts`: two peers take turns and never train together, once with Ctrl-C and once with `--hours`.
+"""Two peers take turns and never train together, once with Ctrl-C and once with `--hours`.
 
 The first peer returns for a third shift, so it has an older checkpoint of its own. No ledger is read. Each peer writes
 down a hash of its weights before and after each step. A change of shift has lost the steps that were taken after the
@@ -19,12 +19,10 @@ from unittest import mock
 from llm_node.cli.main import main
 from model.training.trainer import FullModelTrainer
 from node.learners.full_model_learner import FullModelLearner
-from tests.benchmarks.delivery_runs.commands import NETWORK, Commands
-from tests.benchmarks.results import Figures
+from tests.delivery.commands import NETWORK, Commands
 
 SHIFTS = "first", "friend", "first"
 SHIFT_STEPS = 20
-MAX_LOST_STEPS = 1
 _PAUSE_S = 1.0
 _TINY = "model.num_layers=2", "model.hidden_size=64", "model.intermediate_size=128", "inner.step_sequences=2"
 _STEPS_FILE = "steps.txt"
@@ -34,7 +32,6 @@ class ShiftsRun(Commands):
     """A run of one day, with the default rounds and snapshots."""
 
     def __init__(self, folder: Path) -> None:
-        folder.mkdir(parents=True)
         super().__init__(folder)
         (folder / _STEPS_FILE).touch()
 
@@ -83,22 +80,6 @@ class ShiftsRun(Commands):
 
     def _wait_for_shift(self, number: int, *, num_steps: int) -> None:
         self.wait(lambda: sum(map(len, self.shifts()[number:])) >= num_steps, SHIFTS[number])
-
-
-def check_shifts(folder: Path) -> Figures:
-    """`lost_steps` is the maximum over all changes of shift."""
-    figures: Figures = {}
-    for name, take_turns in (("ctrl_c", ShiftsRun.with_ctrl_c), ("hours", ShiftsRun.with_hours)):
-        with ShiftsRun(folder / name) as run:
-            try:
-                run.publish()
-                take_turns(run)
-            except AssertionError as error:
-                return {"problems": [f"{name}: {error}"]}
-            figures[name] = {"steps": list(map(len, run.shifts())), "lost_steps": run.lost_steps()}
-    num_lost = max(max(way["lost_steps"]) for way in figures.values())
-    problems = [f"a change of shift has lost {num_lost} steps"] * (num_lost > MAX_LOST_STEPS)
-    return figures | {"lost_steps": num_lost, "problems": problems}
 
 
 def _write_sentences(path: Path) -> Path:

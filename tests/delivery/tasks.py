@@ -159,57 +159,6 @@ def pretraining_conversations() -> list[Conversation]:
     return conversations
 
 
-_NEW_TENANT_REQUESTS = {
-    "heating": (
-        "Hello, none of our radiators came on this morning.",
-        "It's so chilly indoors that I can see my breath.",
-        "The pilot light of the boiler keeps going out.",
-        "Is there a way to lower the temperature in the nursery?",
-        "Since the weekend the flat just won't heat up.",
-    ),
-    "plumbing": (
-        "Hi, the loo is clogged and about to spill over.",
-        "Something behind the dishwasher is leaking onto the tiles.",
-        "Only a trickle comes out when I turn on the faucet.",
-        "After a shower I stand ankle-deep in water.",
-        "One of the pipes in the utility room has a crack.",
-    ),
-    "rent": (
-        "Good morning, my salary is delayed, so the money will reach you on the 10th.",
-        "You seem to have taken 40 pounds more than agreed.",
-        "Am I behind with anything I should have paid?",
-        "From January I would prefer to pay by standing order.",
-        "My accountant wants proof of the rent for this year.",
-    ),
-    "keys": (
-        "Help, I'm on the landing and my keys are inside.",
-        "Our cleaner needs her own key, can that be arranged?",
-        "The lock on the back door is very stiff.",
-        "I dropped my fob somewhere in town.",
-        "The keypad at the entrance rejects my code.",
-    ),
-    "noise": (
-        "The man downstairs sings karaoke until dawn.",
-        "Our baby is woken up by banging from the next flat.",
-        "Is it allowed to play the trumpet after ten?",
-        "Could you have a word with the students? They are terribly loud.",
-        "I have to wear earplugs because of the howling dog.",
-    ),
-    "parking": (
-        "A stranger's Toyota is standing in my bay again.",
-        "My parents are driving over on Saturday. Is there room for their vehicle?",
-        "I can't get my car out because a truck is in the way.",
-        "My permit for the car park runs out soon.",
-        "Would a camper fit into the underground garage?",
-    ),
-}
-TABLE_QUESTIONS: Questions = {
-    request: partial(_is_exactly, category)
-    for category, requests in _NEW_TENANT_REQUESTS.items()
-    for request in requests
-}
-"""For requests.csv, which has 120 other requests in these categories. The benchmark `size` trains on it."""
-
 _HOSTEL_FACTS = (
     ("When is breakfast?", "Breakfast starts at 7:20.", "7:20"),
     ("When must I check out?", "Please check out by 10:45.", "10:45"),

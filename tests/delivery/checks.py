@@ -1,21 +1,19 @@
 """Runs one case, and finds its problems: a factor that had no effect, or an export that is not the trained model."""
 
 import re
-import time
-import traceback
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from model.data.shards import between_boundaries, decode_tokens
 from node.storage.home import Home, blobs_of, load_run
 from node.storage.local_heldout import read_local_heldout
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest, TransformersSpec
-from tests.benchmarks.delivery_runs import tasks
-from tests.benchmarks.delivery_runs.cases import FACTORS, DeliveryCase
-from tests.benchmarks.delivery_runs.commands import CaseRun
-from tests.benchmarks.delivery_runs.judges import accuracy, judge_of, mean_loss
-from tests.benchmarks.results import Figures
+from tests.delivery import tasks
+from tests.delivery.cases import FACTORS, DeliveryCase
+from tests.delivery.commands import CaseRun
+from tests.delivery.judges import accuracy, judge_of, mean_loss
 from tests.gpu.emulated.spec import KIND
 from tests.net.process import has_averaged
 
@@ -26,49 +24,49 @@ _SMALL_TASKS = {"shared": tasks.item_task, "local": tasks.item_task, "memorized"
 _REAL_TASKS = {"shared": tasks.note_task, "local": tasks.name_task, "memorized": tasks.facts_task}
 
 
-def check_case(case: DeliveryCase, *, model: str, folder: Path) -> Figures:
-    """The figures and `problems` of a case; see the benchmark's docstring. `folder` must be empty."""
+def check_case(case: DeliveryCase, *, model: str, folder: Path) -> dict[str, Any]:
+    """Train and export in the empty `folder`. Raises AssertionError with all problems.
+
+    Returns:
+        For each format: the `printed_loss` of the command, and the judge's `exported_loss` and `accuracy`.
+    """
     task = (_REAL_TASKS if case.model == "real" else _SMALL_TASKS)[case.data]()
-    started_s = time.monotonic()
-    result: Figures = {"exports": {}, "problems": []}
-    try:
-        with CaseRun(case, task, model=model, folder=folder) as run:
-            run.train()
-            _check_run(run, task, result)
-    except Exception as error:  # a failed command or judge must not stop the other cases
-        (folder / "error.log").write_text(traceback.format_exc())
-        result["problems"].append(f"{type(error).__name__}: {error}")
-    return {**result["exports"].get("merged", {}), **result, "seconds": round(time.monotonic() - started_s)}
+    exports: dict[str, Any] = {}
+    with CaseRun(case, task, model=model, folder=folder) as run:
+        run.train()
+        problems = list(_problems(run, task, exports))
+    assert not problems, (problems, exports)
+    return exports
 
 
-def _check_run(run: CaseRun, task: tasks.Task, result: Figures) -> None:
+def _problems(run: CaseRun, task: tasks.Task, exports: dict[str, Any]) -> Iterator[str]:
+    """Fills `exports` with the figures of each format."""
     manifest, run_folder = load_run(Home.at(run.exporting_home), None)
     happened = _levels_in_manifest(manifest) | _levels_in_events(run)
-    result["problems"] += [f"`{level}` has not happened" for level in run.case.levels if not happened[level]]
-    result["problems"] += _discarded_training(run)
-    result["precision"] = run.events("first", "training")[-1]["precision"]
-    result["trained_loss"] = round(_trained_loss(run), 4)
+    yield from (f"`{level}` has not happened" for level in run.case.levels if not happened[level])
+    yield from _discarded_training(run)
+    trained_loss = round(_trained_loss(run), 4)
     samples = _heldout_samples(manifest, run_folder)
     # The small model often ends with a loss near 0, which a fault can double without adding MAX_LOSS_GAP.
-    max_gap = MAX_LOSS_GAP if run.case.model == "real" else min(MAX_LOSS_GAP, 0.003 + result["trained_loss"] / 3)
+    max_gap = MAX_LOSS_GAP if run.case.model == "real" else min(MAX_LOSS_GAP, 0.003 + trained_loss / 3)
     for format in run.case.formats:
         output = run.export(format)
         printed = _PRINTED_LOSS.search(output)
         assert printed, f"{format}: no loss was printed"
         with judge_of(run.folder / format) as judge:
-            figures = result["exports"][format] = {
+            figures = exports[format] = {
                 "printed_loss": float(printed[1]),
                 "exported_loss": round(mean_loss(judge, samples), 4),
-                "after": round(accuracy(judge, task.questions), 3),
+                "accuracy": round(accuracy(judge, task.questions), 3),
             }
         loss = figures["exported_loss"]
         passed = {
             "the printed loss is not that of the export": abs(loss - figures["printed_loss"]) <= max_gap,
-            "the export is worse than the trained model": loss <= result["trained_loss"] + max_gap,
+            f"the export is worse than the trained model, which has {trained_loss}": loss <= trained_loss + max_gap,
             "the command warns of its default export": "warning: The export is worse" not in output,
-            "the task is not learnt": figures["after"] >= MIN_ACCURACY or run.case.weights == "barely",
+            "the task is not learnt": figures["accuracy"] >= MIN_ACCURACY or run.case.weights == "barely",
         }
-        result["problems"] += [f"{format}: {problem}" for problem, has_passed in passed.items() if not has_passed]
+        yield from (f"{format}: {problem}" for problem, has_passed in passed.items() if not has_passed)
 
 
 def _levels_in_manifest(manifest: Manifest) -> dict[str, bool]:

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
-from tests.benchmarks.delivery_runs.tasks import Questions
+from tests.delivery.tasks import Questions
 from tests.model.formats.llama_cpp import Request, llama_server
 from tests.model.formats.ollama import OllamaClient
 

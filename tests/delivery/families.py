@@ -1,4 +1,4 @@
-"""The row `families`: each row of tests/families/table.py goes from `train` to the programs of its users.
+"""Each row of tests/families/table.py goes from `train` to the programs of its users.
 
 Two real peers train adapters on a tiny random model. The data has short answers, and in some cases reasoning before
 them. Then each program gets the held-out questions with its default prompt. The commands for GGUF are those that
@@ -8,23 +8,20 @@ them. Then each program gets the held-out questions with its default prompt. The
 import contextlib
 import re
 import shlex
-import time
-import traceback
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tests.benchmarks.delivery_runs.checks import MIN_ACCURACY
-from tests.benchmarks.delivery_runs.commands import NETWORK, Commands
-from tests.benchmarks.delivery_runs.judges import Answerer, OllamaJudge, TransformersJudge, accuracy, judge_of
-from tests.benchmarks.delivery_runs.tasks import Task, reasoned_item_task, write_conversations
-from tests.benchmarks.results import Figures
+from tests.delivery.checks import MIN_ACCURACY
+from tests.delivery.commands import NETWORK, Commands
+from tests.delivery.judges import Answerer, OllamaJudge, TransformersJudge, accuracy, judge_of
+from tests.delivery.tasks import Task, reasoned_item_task, write_conversations
 from tests.families.publishing import publish_chat_model, to_mxfp4
 from tests.families.table import FAMILIES
 from tests.model.formats.ollama import has_current_ollama, ollama_server
 from tests.net.process import has_averaged, main_with_pauses
 
 REAL_MODELS = {"real_granite": "ibm-granite/granite-3.1-1b-a400m-instruct"}
-"""They take too long for a nightly run, so they are only measured on request."""
+"""They take too long for a nightly run, so they run only before a release."""
 FAMILY_CASES = [name + extra for name, row in FAMILIES.items() for extra in ("", "+reasoning")[: 1 + row.can_reason]]
 FAMILY_CASES += ["qwen3_moe+4bit", "gpt_oss+mxfp4"]
 MAX_ACCURACY_GAP = 0.1
@@ -33,19 +30,12 @@ _TINY_OPTIONS = "--set=inner.lr=0.005", "--set=sync.planned_round_s=2", "--set=s
 _UNKNOWN_FAMILY = re.compile("(unknown|unsupported) model architecture")
 
 
-def check_family(case: str, *, folder: Path) -> Figures:
-    """The figures and `problems` of one of FAMILY_CASES or REAL_MODELS; see the benchmark's docstring. `folder` must be empty."""
-    name = case.partition("+")[0]
-    started_s = time.monotonic()
-    result: Figures = {"title": REAL_MODELS.get(name) or FAMILIES[name].title, "accuracy": {}, "problems": []}
-    try:
-        with Commands(folder, patience_s=3600.0 if name in REAL_MODELS else 600.0) as commands:
-            task = _train(commands, name, variant=case.partition("+")[2])
-            _judge(commands, task, result, has_gguf=name in REAL_MODELS or FAMILIES[name].has_gguf)
-    except Exception as error:  # a failed command or judge must not stop the other cases
-        (folder / "error.log").write_text(traceback.format_exc())
-        result["problems"].append(f"{type(error).__name__}: {error}")
-    return result | {"seconds": round(time.monotonic() - started_s)}
+def check_family(case: str, *, folder: Path) -> None:
+    """Train and judge one of FAMILY_CASES or REAL_MODELS in the empty `folder`. Raises AssertionError."""
+    name, _, variant = case.partition("+")
+    with Commands(folder, patience_s=3600.0 if name in REAL_MODELS else 600.0) as commands:
+        task = _train(commands, name, variant=variant)
+        _judge(commands, task, has_gguf=name in REAL_MODELS or FAMILIES[name].has_gguf)
 
 
 def _train(commands: Commands, name: str, *, variant: str) -> Task:
@@ -76,11 +66,11 @@ def _train(commands: Commands, name: str, *, variant: str) -> Task:
     return task
 
 
-def _judge(commands: Commands, task: Task, result: Figures, *, has_gguf: bool) -> None:
+def _judge(commands: Commands, task: Task, *, has_gguf: bool) -> None:
     output = commands.log("first")
     printed = re.search(r"Exact match \(held-out\): (\d+) %", output)
     assert printed, "train has printed no exact match"
-    result["printed"] = int(printed[1]) / 100
+    printed_accuracy = int(printed[1]) / 100
     advice = re.search(r"For Ollama and llama\.cpp: `?llm-node ([^`\n]+)", output)
     assert bool(advice) == has_gguf, "train's advice about GGUF is wrong"
     commands.start("adapter", ["export", "adapter", "--adapter", "--home=organiser"])
@@ -98,14 +88,14 @@ def _judge(commands: Commands, task: Task, result: Figures, *, has_gguf: bool) -
     for name, start_judge in judges.items():
         try:
             with start_judge() as judge:
-                found = result["accuracy"][name] = round(accuracy(judge, task.questions), 3)
+                found = round(accuracy(judge, task.questions), 3)
         except AssertionError as error:
             if not _UNKNOWN_FAMILY.search(str(error)):
                 raise
-            result["accuracy"][name] = None
             continue
-        if found < MIN_ACCURACY or abs(found - result["printed"]) > MAX_ACCURACY_GAP + 1e-9:
-            result["problems"].append(f"{name} has an accuracy of {found}, and train has printed {result['printed']}")
+        problem = f"{name} has an accuracy of {found}, and train has printed {printed_accuracy}"
+        assert found >= MIN_ACCURACY, problem
+        assert abs(found - printed_accuracy) <= MAX_ACCURACY_GAP + 1e-9, problem
 
 
 @contextlib.contextmanager

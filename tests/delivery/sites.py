@@ -1,18 +1,15 @@
-"""The `sites` rows: three sites with different labels, speeds of 16 : 4 : 1 and tenfold data sizes train adapters.
+"""Three sites with different labels, speeds of 16 : 4 : 1 and tenfold data sizes train adapters.
 
-The speeds come from `--duty`. The slowest site joins late. `worst_accuracy` is that of the export on new requests with the
-labels of the worst site. `pooled_worst_accuracy` is the same for one peer that has trained all the data.
-`slow_time_s` says where the time of the slowest site has gone.
+The speeds come from `--duty`. The slowest site joins late. The export's accuracy on new requests with the labels of
+the worst site is compared with that of one peer that has trained all the data. The rules for sites were tuned on these tasks.
 """
 
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.benchmarks.delivery_runs.commands import NETWORK, Commands
-from tests.benchmarks.delivery_runs.judges import TransformersJudge, accuracy
-from tests.benchmarks.delivery_runs.tasks import Task, pretraining_conversations, site_tasks, write_conversations
-from tests.benchmarks.results import Figures
+from tests.delivery.commands import NETWORK, Commands
+from tests.delivery.judges import TransformersJudge, accuracy
+from tests.delivery.tasks import Task, pretraining_conversations, site_tasks, write_conversations
 
 MAX_ACCURACY_GAP = 0.1
 MIN_POOLED_ACCURACY = 0.8
@@ -43,37 +40,20 @@ SITES_ROWS = {
 }
 
 
-def check_sites(row: SitesRow, *, model: str, folder: Path) -> Figures:
-    """The figures and `problems` of a row. `folder` must be empty."""
+def check_sites(row: SitesRow, *, model: str, folder: Path) -> None:
+    """Train apart and pooled in the empty `folder`. Raises AssertionError."""
     tasks = site_tasks(row.labels, row.num_examples)
     train = ["train", f"--model={model}", "--lora=16", *row.options, "--threads=1", "--http=127.0.0.1:0", *NETWORK]
-    started_s = time.monotonic()
-    try:
-        with Commands(folder, patience_s=7200.0) as commands:
-            summary = _train_apart(commands, tasks, train=train)
-            seconds = round(time.monotonic() - started_s)
-            slow_time_s = commands.events_in("slow", "summary")[-1]["time_s"]
-            write_conversations(folder / "all.jsonl", (example for task in tasks for example in task.conversations))
-            commands.start("pooled", [*train, "--data=all.jsonl", "--home=alone", "--output=pooled"])
-            commands.finish("pooled")
-    except AssertionError as error:
-        return {"problems": [str(error)]}
+    with Commands(folder, patience_s=7200.0) as commands:
+        summary = _train_apart(commands, tasks, train=train)
+        write_conversations(folder / "all.jsonl", (example for task in tasks for example in task.conversations))
+        commands.start("pooled", [*train, "--data=all.jsonl", "--home=alone", "--output=pooled"])
+        commands.finish("pooled")
     apart, pooled = (_accuracies(folder / export, tasks) for export in ("merged", "pooled"))
-    passed = {
-        "a site is clearly worse off than with pooled data": min(apart) >= round(min(pooled) - MAX_ACCURACY_GAP, 3),
-        "the pooled data is not learnt": min(pooled) >= MIN_POOLED_ACCURACY,
-        "the summary lacks a site": all(f"Site {name}:" in summary for name in DUTIES),
-        "the summary warns of a site": "warning: Site" not in summary,
-    }
-    return {
-        "worst_accuracy": min(apart),
-        "pooled_worst_accuracy": min(pooled),
-        "accuracies": apart,
-        "pooled_accuracies": pooled,
-        "problems": [problem for problem, has_passed in passed.items() if not has_passed],
-        "seconds": seconds,
-        "slow_time_s": slow_time_s,
-    }
+    assert min(pooled) >= MIN_POOLED_ACCURACY, pooled
+    assert min(apart) >= round(min(pooled) - MAX_ACCURACY_GAP, 3), (apart, pooled)
+    assert all(f"Site {name}:" in summary for name in DUTIES), summary
+    assert "warning: Site" not in summary, summary
 
 
 def _train_apart(commands: Commands, tasks: list[Task], *, train: list[str]) -> str:

@@ -3,12 +3,10 @@
 The export format needs no cases of its own, because each run is exported in every format that it allows.
 """
 
-import itertools
-import random
 from dataclasses import dataclass
 
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER, OUTER_METHODS
-from tests.benchmarks.delivery_runs.small_base import NUM_LAYERS
+from tests.delivery.small_base import NUM_LAYERS
 
 REAL_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 FACTORS = {
@@ -30,7 +28,23 @@ INVALID_PAIRS = (
     {"stages", "wrapped"},  # `init` refuses these two
     {"stages", "local"},
 )
-_NUM_ATTEMPTS = 10
+PAIRWISE_CASES = (
+    "adapters,decoder,4bit,memorized,two,noloco,gpu,auto,resumed",
+    "adapters,decoder,4bit,shared,stages,noloco,gpu,auto,resumed",
+    "adapters,decoder,bf16,shared,two,local-momentum,gpu,int8,undisturbed",
+    "adapters,wrapped,4bit,local,one,local-momentum,ample,auto,undisturbed",
+    "adapters,wrapped,4bit,memorized,one,diloco,little,auto,resumed",
+    "all,decoder,bf16,local,two,noloco,ample,auto,resumed",
+    "all,decoder,bf16,memorized,stages,local-momentum,little,int8,resumed",
+    "all,decoder,bf16,shared,one,diloco,ample,auto,undisturbed",
+    "all,decoder,bf16,shared,two,diloco,gpu,auto,undisturbed",
+    "all,wrapped,bf16,local,one,noloco,little,int8,undisturbed",
+    "scratch,decoder,bf16,memorized,stages,diloco,ample,int8,undisturbed",
+    "scratch,wrapped,bf16,local,one,diloco,gpu,auto,resumed",
+    "scratch,wrapped,bf16,memorized,one,noloco,little,int8,resumed",
+    "scratch,wrapped,bf16,shared,two,local-momentum,little,int8,resumed",
+)
+"""A test fails if a valid pair of levels is in none of these cases."""
 
 
 @dataclass(frozen=True)
@@ -54,8 +68,6 @@ class DeliveryCase:
     def parse(cls, text: str) -> DeliveryCase:
         """The case with these levels, such as "wrapped,4bit". Other factors keep their defaults."""
         factors = {level: factor for factor, levels in FACTORS.items() for level in levels}
-        if not {*text.split(",")} <= factors.keys():
-            raise ValueError(f"choose from {', '.join(factors)}")
         return cls(**{factors[level]: level for level in text.split(",")})
 
     @property
@@ -72,10 +84,6 @@ class DeliveryCase:
     def formats(self) -> tuple[str, ...]:
         return "merged", *["adapter"] * (self.weights == "adapters"), *["gguf"] * (self.model != "real")
 
-    @property
-    def pairs(self) -> set[tuple[str, str]]:
-        return {*itertools.combinations(self.levels, 2), *itertools.product(self.levels, self.formats)}
-
 
 ROWS = {
     "qlora": DeliveryCase(model="real", base="4bit", data="memorized", machine="little"),
@@ -89,31 +97,3 @@ ROWS = {
 """`fp32` is the control for `int8`. They use the real model, because its activations have outliers. `rounding` changes
 all weights of the small base by less than bf16 can store, as a short fine-tune of a real model does. That lowers the
 loss, but is too little for the task."""
-
-
-def pairwise_cases(seed: int = 0) -> list[DeliveryCase]:
-    """The cheapest of several greedy choices. Each takes the case with the most new pairs, until none is missing."""
-    cases = [
-        DeliveryCase(*levels)
-        for levels in itertools.product(*FACTORS.values())
-        if not any(pair.issubset(levels) for pair in INVALID_PAIRS)
-    ]
-    candidates = [(case, case.pairs) for case in cases]
-    source = random.Random(seed)
-
-    def attempt() -> list[DeliveryCase]:
-        source.shuffle(candidates)
-        missing = {pair for _, pairs in candidates for pair in pairs}
-        chosen = []
-        while missing:
-            case, pairs = max(candidates, key=lambda candidate: len(candidate[1] & missing))
-            chosen.append(case)
-            missing.difference_update(pairs)
-        return chosen
-
-    return min((attempt() for _ in range(_NUM_ATTEMPTS)), key=lambda chosen: sum(map(_cost, chosen)))
-
-
-def _cost(case: DeliveryCase) -> int:
-    """The approximate relative CPU time."""
-    return (2 if case.machine == "gpu" else 1) * {"one": 1, "two": 2, "stages": 3}[case.peers]
