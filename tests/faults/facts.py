@@ -6,7 +6,8 @@ wherever they turn up.
 """
 
 import asyncio
-from collections import defaultdict
+import itertools
+from collections import ChainMap, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
@@ -44,7 +45,6 @@ class HeldLoss:
     loss: float
     num_rollbacks: int
     steps: Steps
-    """Empty for a model in stages."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -139,11 +139,25 @@ class TrueHistory:
         """The steps in the present weights of a learner."""
         return self._steps[state]
 
+    def steps_of_stages(self) -> Steps:
+        """For each stage, the steps that all its running replicas have."""
+        replicas = defaultdict[int | None, list[Steps]](list)
+        for life in self.lives:
+            for peer in life.trainers:
+                if life.ended_s is None and peer.learner is not None:
+                    replicas[stage_of(peer.learner.state)].append(self._steps[peer.learner.state])
+        return Steps().union(*(Steps.intersection(*each) for each in replicas.values()))
+
     def last_successors(self, steps: Steps, like: Weights) -> list[Weights]:
-        """The stored weights that have gone on from these steps for the longest time. `like` is any full model."""
-        later = [(names, vector, len(all_steps)) for names, vector, all_steps in self._stored if all_steps > steps]
-        most = max((num_steps for _, _, num_steps in later), default=0)
-        return [_unflattened(vector, names, like) for names, vector, num_steps in later if num_steps == most]
+        """The models whose stages have gone on from these steps for the longest time. `like` is any full model."""
+        choices = []
+        for stage in {self.steps[step].stage for step in steps}:
+            own = {step for step in steps if self.steps[step].stage == stage}
+            later = [(names, vector, len(all_steps)) for names, vector, all_steps in self._stored if all_steps > own]
+            most = max((num_steps for _, _, num_steps in later), default=0)
+            last = {vector.numpy().tobytes(): (vector, names) for names, vector, number in later if number == most}
+            choices.append([_unflattened(vector, names, like) for vector, names in last.values()])
+        return [dict(ChainMap(*map(dict, stages), dict(like))) for stages in itertools.product(*choices)]
 
     def tokens_of(self, steps: Steps) -> int:
         return sum(self.steps[step].tokens for step in steps)

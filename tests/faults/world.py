@@ -516,8 +516,10 @@ class StoryWorld:
         elif event.name in ("heldout_loss", "finished") and life.is_trusted and life.peer is not None:
             if (loss := event.fields["loss"]) is not None:
                 num_rollbacks = life.peer.session.announcement.num_rollbacks
-                learner = life.peer.learner
-                steps = Steps() if learner is None or self.manifest.stages else self.history.steps_of(learner.state)
+                if self.manifest.stages:
+                    steps = self.history.steps_of_stages()
+                else:
+                    steps = Steps() if life.peer.learner is None else self.history.steps_of(life.peer.learner.state)
                 now_s = self.loop.true_s
                 held = HeldLoss(name=life.name, at_s=now_s, loss=loss, num_rollbacks=num_rollbacks, steps=steps)
                 (self.history.saved_losses if event.name == "finished" else life.unsaved).append(held)
