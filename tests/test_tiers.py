@@ -28,6 +28,12 @@ def test_promises_and_stories_stay_whatever_they_cost_and_use_the_budget_first()
         assert nightly_tests(durations, promised={"test_promise"}, budget_s=budget_s) == {"f.py::test_cheap"}
 
 
+def test_a_promise_keeps_its_cheapest_case_and_all_quick_ones() -> None:
+    slow = {"f.py::test_a[1]": 100.0, "f.py::test_a[2]": 200.0}
+    quick = {"f.py::test_b[1]": 10.0, "f.py::test_b[2]": 20.0}
+    assert nightly_tests(slow | quick, promised={"test_a", "test_b"}, budget_s=1.0) == {"f.py::test_a[2]"}
+
+
 def test_the_promises_and_stories_leave_room_for_other_tests() -> None:
     durations = json.loads(DURATIONS.read_text())
     optional = nightly_tests(durations, promised=promised_tests(), budget_s=0.0)

@@ -1,8 +1,9 @@
 """Records how long the tests take, and chooses the slow tests that CI runs for each change.
 
 durations.json has the seconds of the slow tests. This plugin marks a slow test `nightly` if it does not
-fit into BUDGET_S. The tests of promises.toml, the saved fault stories, and tests without a recorded
-duration are never marked. Cheap tests come first, and each further case of one test counts as more costly.
+fit into BUDGET_S. The saved fault stories and tests without a recorded duration are never marked. Nor are the tests of
+promises.toml, except for their costly further cases. Cheap tests come first, and each further case of one test counts
+as more costly.
 
 `make durations` updates durations.json from the last run of the slow tests. docs/contributors/testing.md describes the tiers.
 """
@@ -20,8 +21,10 @@ import pytest
 from tests import ROOT
 
 DURATIONS = ROOT / "tests" / "durations.json"
-BUDGET_S = 4 * 16 * 60
-"""The sum of the recorded durations that CI runs for each change: 16 minutes, with four processes on two cores."""
+BUDGET_S = 4 * 12 * 60
+"""The sum of the recorded durations that CI runs for each change: 12 minutes, with four processes on two cores."""
+MAX_PROMISED_CASE_S = 60.0
+"""A case of a promised test that takes longer must fit into the budget, unless it is the cheapest one."""
 MIN_RECORDED_S = 2.0
 """Quicker tests are not recorded, so they always run. Together, they take about two more minutes."""
 STORIES = "tests/faults/test_stories.py::"
@@ -88,8 +91,9 @@ def nightly_tests(durations: Durations, *, promised: Collection[str], budget_s: 
     num_cases = Counter[str]()
     costs = {}
     for test in sorted(durations, key=lambda test: (durations[test], test)):
-        if not test.startswith(STORIES) and _function(test) not in promised:
-            num_cases[_without_case(test)] += 1
+        num_cases[_without_case(test)] += 1
+        is_costly_case = num_cases[_without_case(test)] > 1 and durations[test] > MAX_PROMISED_CASE_S
+        if not test.startswith(STORIES) and (_function(test) not in promised or is_costly_case):
             costs[test] = durations[test] * num_cases[_without_case(test)]
     used_s = sum(seconds for test, seconds in durations.items() if test not in costs)
     nightly = set()
