@@ -238,6 +238,7 @@ def wanted_by_train(home: Home, request: RunRequest) -> WantedRun:
         options=options or _given_options(request, _name_and_hash, summarise=lambda files: f"files-{_digest(files)}"),
         stamp=stamp,
         paths=[os.path.abspath(os.path.expanduser(location)) for location in locations],
+        config=request.config,
     )
     return WantedRun(
         name=request.name,
@@ -285,6 +286,7 @@ def _given_options(
         data=[*map(describe, request.data)],
         own_data=request.own_data and describe(request.own_data),
         heldout=request.heldout and describe(request.heldout),
+        config=None,
     )
     overrides = {"sync.outer_optimizer": DEFAULT_OUTER_OPTIMIZER}
     plain = RunRequest(name=request.name, organiser=request.organiser, model="", data=[], overrides=overrides)

@@ -28,6 +28,7 @@ class RunRequest:
         is_open: whether a bare address is enough to join.
         length: without one, fine-tuning takes `default_epochs`, and other runs have no end.
         must_end: whether other runs take `default_epochs` too.
+        config: see `RunOrigin`. It does not affect the run.
     """
 
     name: str
@@ -48,6 +49,7 @@ class RunRequest:
     length: RunLength = field(default_factory=RunLength)
     must_end: bool = False
     overrides: dict[str, Any] | None = None
+    config: dict[str, Any] | None = None
 
     @property
     def has_length(self) -> bool:

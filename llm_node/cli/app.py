@@ -25,6 +25,7 @@ from llm_node.cli.commands.service import service_install, service_remove, servi
 from llm_node.cli.commands.status import status
 from llm_node.cli.commands.train import train
 from llm_node.cli.commands.trained_model import chat, generate
+from llm_node.cli.config_file import CommandWithConfig
 from llm_node.cli.help import CommandWithHelp, GroupWithHelp
 from llm_node.cli.output import say
 from llm_node.cli.pasting import learn_commands
@@ -50,6 +51,7 @@ _SECTIONS: dict[str, list[Callable[..., None]]] = {
 }
 """All commands, in the order of `--help`."""
 _SETTINGS: dict[object, dict[str, Any]] = {
+    train: {"cls": CommandWithConfig},
     init: {"epilog": describe_fields()},
     join: {"cls": JoinCommand, "context_settings": {"auto_envvar_prefix": ENVIRONMENT_PREFIX}},
 }

@@ -39,7 +39,7 @@ class GroupWithHelp(TyperGroup):
         commands: dict[str, Any] = dict(self.commands)
         for name, command in commands.items():
             summary = _paragraphs(command.help)[0]
-            sections.setdefault(_section(command) or "Commands", []).append((name, summary))
+            sections.setdefault(section_of(command) or "Commands", []).append((name, summary))
         formatter.write(_help_text(ctx, sections | option_sections(ctx)))
 
 
@@ -53,7 +53,7 @@ def option_sections(context: Any) -> Sections:
             sections["Arguments"].append((_argument_name(parameter), _description(parameter)))
         else:
             row = _option_name(parameter, context), _description(parameter)
-            sections.setdefault(_section(parameter) or "Options", []).append(row)
+            sections.setdefault(section_of(parameter) or "Options", []).append(row)
     return {heading: rows for heading, rows in sections.items() if rows}
 
 
@@ -66,8 +66,8 @@ def usage(context: Any) -> str:
     return " ".join([context.command_path, "[OPTIONS]", *names])
 
 
-def _section(item: Any) -> str | None:
-    """Without a section, typer may leave a placeholder object in this attribute."""
+def section_of(item: Any) -> str | None:
+    """The heading of an option or a command. Without one, typer may leave a placeholder object in this attribute."""
     return item.rich_help_panel if isinstance(item.rich_help_panel, str) else None
 
 

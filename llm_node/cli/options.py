@@ -39,6 +39,15 @@ MACHINE_SECTION = "This machine"
 NETWORK_SECTION = "Network"
 WATCHING_SECTION = "Watching the run"
 
+SHORT_SETTINGS = {
+    "lora": "inner.lora_rank",
+    "lr": "inner.lr",
+    "stages": "pipeline.stages",
+    "min-peers": "sync.min_peers",
+    "outer-optimizer": "sync.outer_optimizer",
+}
+"""The options that are short for a field of `--set`."""
+
 
 def folder_option(text: str) -> Path | None:
     """The path in a folder option. An empty value, such as `--home "$UNSET"`, counts as not given, because `Path("")`
@@ -269,6 +278,14 @@ LoraOption = Annotated[
         "memory and traffic.",
     ),
 ]
+LrOption = Annotated[
+    float | None,
+    typer.Option(
+        "--lr",
+        help="Peak learning rate of a peer that trains alone, such as 2e-4; short for --set inner.lr. Peers raise it for "
+        "larger batches, and when others join [default: suits the model and the length]",
+    ),
+]
 BaseBitsOption = Annotated[
     Literal[4, 16] | None,
     typer.Option(
@@ -412,10 +429,12 @@ def chosen_run(home: Home, run: str | None) -> str:
     return run_id
 
 
-def run_settings(settings: list[str] | None, *, lora: int, stages: int, min_peers: int | None = None) -> dict[str, Any]:
-    """The values of `--set`, and those for which `--lora`, `--stages` and `--min-peers` are short if they are given."""
-    short = ({"inner.lora_rank": lora} if lora else {}) | ({"pipeline.stages": stages} if stages > 1 else {})
-    short |= {"sync.min_peers": min_peers} if min_peers else {}
+def run_settings(
+    settings: list[str] | None, *, lora: int, stages: int, min_peers: int | None = None, lr: float | None = None
+) -> dict[str, Any]:
+    """The values of `--set`, and those of the `SHORT_SETTINGS` that are given."""
+    given = {"lora": lora or None, "stages": stages if stages > 1 else None, "min-peers": min_peers, "lr": lr}
+    short = {SHORT_SETTINGS[option]: value for option, value in given.items() if value is not None}
     return short | dict(map(_setting, settings or []))
 
 

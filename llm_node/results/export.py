@@ -1,7 +1,7 @@
 """Exports a trained model: for `transformers`, as adapters for `peft`, or as a GGUF file for llama.cpp and Ollama.
 
 A run that continues from a pretrained model keeps the allowed content of that model's files. For other runs, the
-files are made from the manifest. Every export has a model card.
+files are made from the manifest. Every export has a model card, and a file with the options of its run.
 """
 
 import contextlib
@@ -21,6 +21,7 @@ from llm_node.results.export_folder import OLLAMA_FILE, weights_fingerprint, wri
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
+from llm_node.results.training_config import training_config
 from model.architectures.wrapped.experts import expert_weights
 from model.architectures.wrapped.network import text_config
 from model.architectures.wrapped.safe_settings import allowed_settings
@@ -52,6 +53,7 @@ from model.formats.tokenizer_files import with_run_tokens
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import auto_class, check_config, export_weights, published_layers
 from node.storage.home import note_export
+from node.storage.origin import CONFIG_FILE
 from node.swarm.control_file import ControlFile
 from protocol.errors import DataError, NoGgufError, UserError
 from protocol.run.manifest import HUB_NAME, Dtype, Manifest
@@ -120,6 +122,8 @@ def export_model(
         loading = _loading(trained, options)
         card = model_card(trained, options, base=public_base(trained, options), precision=precision, loading=loading)
         (new / CARD_FILE).write_text(card + _lineage_section(trained), encoding="utf-8")
+        config = training_config(manifest, trained.run_folder, base=public_base(trained, options))
+        (new / CONFIG_FILE).write_text(config, encoding="utf-8")
 
     kind = "adapter" if options.adapter else options.format
     identity = f"{manifest.run_id} {kind} {precision}"

@@ -26,6 +26,7 @@ from model.data.reading.folders import EXPORT_RECORD
 from model.formats.modelfile import GGUF_FILE
 from model.formats.pretrained_files import CARD_FILE, FILE_NAMES, LICENCE_FILES
 from model.formats.weights import tensor_chunks
+from node.storage.origin import CONFIG_FILE, CONFIG_HEADING
 from node.units import size
 from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
@@ -34,9 +35,10 @@ OLLAMA_FILE = "Modelfile"
 _FINGERPRINT_VALUES = 1 << 14
 _UNKNOWN = "unknown"
 _TEMPORARY = ".llm-node-partial-"
+_OUR_CONFIG = CONFIG_HEADING.encode()
 _WEIGHTS = "model.safetensors*", "model-*-of-*.safetensors", "pytorch_model*.bin*", "adapter_model.*", GGUF_FILE
 _DESCRIPTIONS = "adapter_config.json", "additional_chat_templates", OLLAMA_FILE, CARD_FILE
-_COMMON_NAMES = {CARD_FILE, OLLAMA_FILE, "config.json", "vocab.json", "merges.txt", *LICENCE_FILES}
+_COMMON_NAMES = {CARD_FILE, CONFIG_FILE, OLLAMA_FILE, "config.json", "vocab.json", "merges.txt", *LICENCE_FILES}
 """Files with these names also occur in folders that hold no model."""
 
 
@@ -228,6 +230,8 @@ def _read_record(folder: Path) -> tuple[ExportRecord, dict[str, int]]:
 def _model_files(folder: Path, present: set[str], recorded: Collection[str]) -> set[str]:
     """The files that belong to a model. Those with common names count only if something shows that they do."""
     candidates = set(filter(is_model_file, present))
+    if CONFIG_FILE in present and (CONFIG_FILE in recorded or _beginning(folder / CONFIG_FILE).startswith(_OUR_CONFIG)):
+        candidates.add(CONFIG_FILE)
     names = (candidates - _COMMON_NAMES) | candidates.intersection(recorded)
     if "config.json" in present and b'"model_type"' in _beginning(folder / "config.json"):
         names.add("config.json")

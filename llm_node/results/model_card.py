@@ -12,13 +12,14 @@ from pathlib import Path
 from llm_node.results.export_folder import OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
-from llm_node.results.training_settings import training_command, training_settings
+from llm_node.results.training_settings import training_settings
 from model.data.system_prompt import default_prompt
 from model.formats.generation_settings import decodes_greedily, sampling_arguments
 from model.formats.modelfile import GGUF_FILE, MIN_OLLAMA_VERSION
 from node.data.data_blobs import current_plan
 from node.status.credit import CreditSums, stored_history
 from node.storage.home import blobs_of
+from node.storage.origin import CONFIG_FILE
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.helpers.safe_text import printable, without_controls
@@ -69,7 +70,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         _amended_data(trained) or _data(manifest.data),
         "## Training",
         "\n".join(f"- {fact}" for fact in _training(trained)),
-        *_settings(trained, base=base),
+        *_settings(trained),
         "## How to use it",
         _usage(manifest, options, base=base, loading=loading),
         *_serving_advice(manifest, options, precision=precision),
@@ -139,17 +140,14 @@ def _source_line(name: str, num_tokens: int) -> str:
     return f"- `{printable(name).replace('`', ' ')}`: {num_tokens:,} tokens"
 
 
-def _settings(trained: TrainedModel, *, base: str) -> list[str]:
-    """The command is indented as code, so that the names of the data cannot add links or images."""
+def _settings(trained: TrainedModel) -> list[str]:
     manifest = trained.manifest
     rows = [f"| {name} | {value} |" for name, value in training_settings(manifest).items()]
-    command = training_command(manifest, base=base)
     return [
         "## Settings",
         "The run began with these settings. In a swarm, the batch size and the learning rate follow its size.",
         "\n".join(["| setting | value |", "|---|---|", *rows]),
-        "This command has them too. It leaves out folders, later amendments, and the options for reading the data.",
-        "\n".join(f"    {printable(line)}" for line in command.splitlines()),
+        f"`llm-node train --config {CONFIG_FILE}` repeats the run. That file leaves out folders and later amendments.",
     ]
 
 

@@ -1,15 +1,13 @@
-"""The settings of a run for people, and a command that repeats it.
+"""The settings of a run for people.
 
-Both come from the manifest, which is public. So they have no path of the organiser's machine.
+They come from the manifest, which is public. So they have no path of the organiser's machine.
 """
 
-import shlex
 from pathlib import Path
 
-from model.architectures.presets import PRESETS
 from model.formats.base_files import base_digest
 from node.swarm.control_file import ControlFile
-from protocol.run.manifest import DataSpec, Manifest
+from protocol.run.manifest import Manifest
 from protocol.run.work_units import num_epochs
 
 
@@ -68,51 +66,3 @@ def _length(manifest: Manifest) -> str:
     if sync.total_tokens:
         return f"{sync.total_tokens:,} tokens"
     return f"{sync.total_s:,} s" if sync.total_s else "no end"
-
-
-def training_command(manifest: Manifest, *, base: str) -> str:
-    """The `llm-node train` with these settings. Capitals stand for what is not public.
-
-    Args:
-        base: the name on the Hub of the model that the run began with; empty if it has none.
-    """
-    inner = manifest.inner
-    sync = manifest.sync
-    data = manifest.data
-    options = _model_options(manifest, base=base)
-    if data.kind == "files":
-        options += _file_options(data)
-    else:
-        options += [("--data", data.kind), *[("--own-data", "DATA")] * manifest.has_local_data]
-    if inner.lora_rank:
-        options += [("--lora", inner.lora_rank), ("--base-bits", manifest.initial_state.stored_bits)]
-    options += [("--stages", len(manifest.stages))] * bool(manifest.stages)
-    options += [("--memorize",)] * data.memorizes + [("--train-on", "all")] * (data.train_on == "all")
-    lengths = {"--tokens": sync.total_tokens, "--epochs": sync.total_epochs, "--days": round(sync.total_s / 86_400, 6)}
-    options += [(option, length) for option, length in lengths.items() if length]
-    names = ["optimizer", "lr", "lr_steps", "warmup_steps", "weight_decay"]
-    names += ["sequence_tokens", "step_sequences", "steps_grow"]
-    if manifest.initial_state.seed or inner.is_repeatable:
-        options += [("--seed", manifest.initial_state.seed)]
-        names += ["is_repeatable"] * (not inner.is_repeatable)  # --seed would turn it on
-    options += [("--set", f"inner.{name}={str(getattr(inner, name)).lower()}") for name in names]
-    return " \\\n  ".join(["llm-node train", *(shlex.join(map(str, option)) for option in options)])
-
-
-def _file_options(data: DataSpec) -> list[tuple[object, ...]]:
-    """The manifest has no weights, but each source's number of tokens gives the same mixture."""
-    trained = data.trained_sources
-    names = [source.name + f":{source.train_tokens}" * (len(trained) > 1) for source in trained]
-    heldout = [("--heldout", source.name) for source in data.sources if not source.train_tokens]
-    return [*(("--data", name) for name in names or ["DATA"]), *heldout]
-
-
-def _model_options(manifest: Manifest, *, base: str) -> list[tuple[object, ...]]:
-    if manifest.is_fine_tuning:
-        return [("--model", "ADAPTERS" if manifest.initial_state.adapters else base or "MODEL")]
-    model = manifest.model
-    fitted = {"vocab_size": model.vocab_size, "max_sequence_tokens": model.max_sequence_tokens}  # to the data
-    for name, preset in PRESETS.items():
-        if preset.model_copy(update=fitted) == model:
-            return [("--model", name), *(("--set", f"model.{field}={value}") for field, value in fitted.items())]
-    return [("--model", "MODEL"), ("--from-scratch",)]

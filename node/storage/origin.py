@@ -8,6 +8,11 @@ from pydantic import BaseModel
 from node.storage.layout import RunFile
 from protocol.helpers.state_files import load_state, write_state
 
+CONFIG_FILE = "train.toml"
+"""The file of an export that has the options of its run."""
+CONFIG_HEADING = "# The options of the llm-node run"
+"""The beginning of that file. A user's own file may have the same name."""
+
 
 class RunOrigin(BaseModel):
     """The content of `RunFile.ORIGIN`.
@@ -16,6 +21,7 @@ class RunOrigin(BaseModel):
         options: only those that the user has given, so a new option is no change. A hash of the contents stands for a path.
         stamp: a hash of the options with the files' paths, sizes and times. While it stays, no file is hashed again.
         paths: the absolute paths of the data on this machine.
+        config: the options of `train` for `CONFIG_FILE`, by their names; None if another command or version made the run.
         request_hash: all that format 26 has stored instead of `options` (`request_hash` in migrations.py).
     """
 
@@ -23,6 +29,7 @@ class RunOrigin(BaseModel):
     options: dict[str, Any] = {}
     stamp: str = ""
     paths: list[str] = []
+    config: dict[str, Any] | None = None
     request_hash: str = ""
 
 

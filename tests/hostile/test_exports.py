@@ -150,7 +150,14 @@ def assert_harmless(trained: TrainedModel, options: ExportOptions) -> None:
         files = {path.name: path.read_bytes() for path in Path(folder).rglob("*") if path.is_file()}
     assert all(line.isprintable() and len(line) < 1000 and "memory ran out" not in line for line in lines), lines
     assert sum(map(len, files.values())) < 4 * trained.manifest.num_parameters + SMALL_FILES_BYTES
-    for name in files.keys() & {"README.md", "Modelfile", "LICENSE", "chat_template.jinja", *SETTINGS_FILES}:
+    for name in files.keys() & {
+        "README.md",
+        "train.toml",
+        "Modelfile",
+        "LICENSE",
+        "chat_template.jinja",
+        *SETTINGS_FILES,
+    }:
         assert not has_controls(files[name].decode()), name
     for name in files.keys() & SETTINGS_FILES:
         assert not [

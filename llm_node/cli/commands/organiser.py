@@ -29,6 +29,7 @@ from llm_node.cli.options import (
     KeepSecretsOption,
     ListenOption,
     LoraOption,
+    LrOption,
     MemorizeOption,
     MinPeersOption,
     ModelOption,
@@ -73,6 +74,7 @@ _LANGUAGE_OPTIONS = (
     "model",
     "from_scratch",
     "lora",
+    "lr",
     "base_bits",
     "data",
     "prompt_column",
@@ -137,6 +139,7 @@ def init(
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
+    lr: LrOption = None,
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
     where: WhereOption = None,
@@ -216,7 +219,7 @@ def init(
         is_open=is_open,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         overrides={"sync.outer_optimizer": outer_optimizer}
-        | run_settings(settings, lora=lora, stages=stages, min_peers=min_peers),
+        | run_settings(settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr),
     )
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:

@@ -8,6 +8,7 @@ from typing import Annotated, Literal
 
 import typer
 
+from llm_node.cli.config_file import shareable_options
 from llm_node.cli.hosting import free_node_port, free_page_address
 from llm_node.cli.options import (
     DATA_SECTION,
@@ -26,6 +27,7 @@ from llm_node.cli.options import (
     HomeOption,
     KeepSecretsOption,
     LoraOption,
+    LrOption,
     MaxEpochsOption,
     MemorizeOption,
     MemoryOption,
@@ -60,6 +62,7 @@ from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
 
 def train(
+    context: typer.Context,
     model: ModelOption,
     data: Annotated[
         list[str],
@@ -70,6 +73,15 @@ def train(
             "repeated (docs/guides/data.md). With `local`, each machine trains on files that never leave it.",
         ),
     ],
+    config: Annotated[
+        str,
+        typer.Option(
+            "--config",
+            metavar="FILE",
+            help="TOML file with options, such as the train.toml of an export (docs/guides/config.md). The command line "
+            "overrides it.",
+        ),
+    ] = "",  # `CommandWithConfig` has read it
     lora: LoraOption = 0,
     base_bits: BaseBitsOption = None,
     output: Annotated[
@@ -83,6 +95,7 @@ def train(
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
+    lr: LrOption = None,
     from_scratch: FromScratchOption = False,
     prompt_column: PromptColumnOption = None,
     answer_column: AnswerColumnOption = "",
@@ -168,7 +181,7 @@ def train(
     A default length may grow if other peers join.
     """
     overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(
-        settings, lora=lora, stages=stages, min_peers=min_peers
+        settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr
     )
     if seed is not None:
         overrides = {"inner.is_repeatable": True} | overrides
@@ -216,6 +229,7 @@ def train(
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         must_end=True,
         overrides=overrides,
+        config=shareable_options(context),
     )
     if not name:
         request = replace(request, name=earlier_name(place, request))

@@ -67,7 +67,7 @@ def test_only_the_weights_and_the_card_differ_from_the_source(
     source: Path, tuned: TrainedModel, tmp_path: Path
 ) -> None:
     export_model(tuned, tmp_path, ExportOptions(dtype="bfloat16"))
-    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md"}
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "train.toml"}
     assert "--dtype float32" not in (tmp_path / "README.md").read_text()
     assert {weight.dtype for weight in load_file(tmp_path / "model.safetensors").values()} == {torch.bfloat16}
     assert in_transformers(tmp_path).generation_config.eos_token_id == [0, 7]
@@ -75,7 +75,7 @@ def test_only_the_weights_and_the_card_differ_from_the_source(
 
 def test_the_default_dtype_changes_only_that_setting(source: Path, tuned: TrainedModel, tmp_path: Path) -> None:
     export_model(tuned, tmp_path, ExportOptions())
-    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "config.json"}
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "train.toml", "config.json"}
     assert "`vllm serve . --dtype float32`" in (tmp_path / "README.md").read_text()
     before, after = (json.loads((folder / "config.json").read_text()) for folder in (source, tmp_path))
     assert after == before | {"dtype": "float32"}
@@ -88,7 +88,7 @@ def test_the_template_of_the_run_is_added_if_the_source_has_none(
     from transformers import AutoTokenizer
 
     export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions(dtype="bfloat16"))
-    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "chat_template.jinja"}
+    assert changed_files(source, tmp_path) == {"model.safetensors", "README.md", "train.toml", "chat_template.jinja"}
     assert AutoTokenizer.from_pretrained(tmp_path).chat_template == TEMPLATE
 
 
@@ -101,7 +101,7 @@ def test_sampling_stops_at_every_end_token_of_the_source(tuned: TrainedModel, mo
 
 def test_a_gguf_export_keeps_end_tokens_sampling_settings_and_template(tuned: TrainedModel, tmp_path: Path) -> None:
     names = export_model(with_template(tuned, TEMPLATE), tmp_path, ExportOptions(format="gguf"))
-    assert names == ["LICENSE", "Modelfile", "README.md", "model.gguf"]
+    assert names == ["LICENSE", "Modelfile", "README.md", "model.gguf", "train.toml"]
     reader = gguf.GGUFReader(tmp_path / "model.gguf")
     keys = "ggml.eos_token_id", "ggml.eot_token_id", "chat_template"
     assert [reader.fields[f"tokenizer.{key}"].contents() for key in keys] == [0, 7, without_template_match(TEMPLATE)]

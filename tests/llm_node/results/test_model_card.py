@@ -1,35 +1,28 @@
 """The model card has the figures that the home knows, and no others."""
 
-import shlex
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
-from bootstrap.creation.new_run import make_run, planned_run
 from llm_node.results.assemble import swarm_has_diverged
-from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import load_trained
-from llm_node.results.training_settings import training_command, training_settings
 from model.data.system_prompt import with_default_prompt
 from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.status.store import StatusStore
-from node.storage.home import Home, blobs_of
+from node.storage.home import blobs_of
 from node.swarm.control_file import ControlFile
-from protocol.blobs.store import BlobStore
 from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
-from tests.bootstrap.creation.prepared import write_records
-from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import started, with_template
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.node.homes import left_home
 from tests.node.learners.learners import snapshot_of
-from tests.node.runs import Run, write_conversations
+from tests.node.runs import Run
 from tests.node.status.samples import judged, public
 from tests.protocol.samples import identity, record
 
@@ -125,50 +118,11 @@ def test_the_organisers_texts_add_neither_terminal_commands_nor_markdown(
     assert [part.type for part in parts if "evil" in f"{part.content}{part.attrs}"] == [
         "code_inline",
         "code_block",
-        "code_block",
     ]
 
 
 def test_a_system_prompt_with_terminal_commands_does_not_become_the_default() -> None:
     assert with_default_prompt("", "\x1b[2J") is None
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("weights", [[""], ["", ""], [":0.3", ":0.7"]], ids=["one file", "two files", "a mixture"])
-def test_the_command_in_the_card_has_no_path_and_gives_the_same_run(
-    chat_home: Home, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, weights: list[str]
-) -> None:
-    folder = tmp_path / "secret-project"
-    export_model(load_trained(chat_home, None), folder / "MODEL", ExportOptions())
-    rows = [{"prompt": f"Is {number} even?", "completion": str(number % 2 == 0)} for number in range(40)]
-    files = write_conversations(folder / "it's $(chats).jsonl", num=60), write_records(folder / "even.jsonl", rows)
-    data = [f"{file}{weight}" for file, weight in zip(files, weights, strict=False)]
-    trained = started(folder, model=str(folder / "MODEL"), rank=2, data=data, seed=7, heldout_tokens=0)
-    card = model_card(trained, ExportOptions(), base="", precision="float32", loading=Loading())
-    assert "secret-project" not in card
-    assert "| method | LoRA of rank 2 on a base in 16 bits |" in card
-    command = card[card.index("    llm-node train") :].partition("\n\n")[0]
-    monkeypatch.chdir(folder)
-    monkeypatch.setattr("llm_node.cli.whole_run.train.run_training", run_training := Mock())
-    done(*shlex.split(command.replace("\\\n", ""))[1:], f"--home={tmp_path / 'home'}", "--listen=/ip4/127.0.0.1/tcp/0")
-    again = make_run(run_training.call_args.args[1], BlobStore(tmp_path / "blobs"))
-    assert training_settings(again) == training_settings(trained.manifest)
-    assert (again.data, again.inner) == (trained.manifest.data, trained.manifest.inner)
-
-
-@pytest.mark.parametrize(
-    ("settings", "expected"),
-    [
-        ({}, "--model 3m --set model.vocab_size=2048 --set model.max_sequence_tokens=512 --data stdlib --set"),
-        ({"model.num_layers": 2}, "--model MODEL --from-scratch --data stdlib --set"),
-        ({"inner.is_repeatable": True}, "--data stdlib --seed 0 --set"),
-    ],
-)
-def test_the_command_of_a_run_from_scratch_has_its_model_and_only_a_requested_seed(
-    settings: dict[str, int], expected: str
-) -> None:
-    command = training_command(planned_run("3m", overrides=settings), base="")
-    assert expected in command.replace("\\\n  ", "")
 
 
 @pytest.mark.slow

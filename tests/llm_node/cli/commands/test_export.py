@@ -49,7 +49,7 @@ def files(folder: Path) -> dict[str, bytes]:
 def test_export_writes_the_model_of_the_named_run(command: tuple[object, ...], home: Path, tmp_path: Path) -> None:
     assert "tiny after round 2" in done(*command, "--run=tiny")
     settings = {"config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"}
-    assert files(tmp_path / "model").keys() == {"README.md", "model.safetensors", *settings}
+    assert files(tmp_path / "model").keys() == {"README.md", "train.toml", "model.safetensors", *settings}
     exported = load_file(tmp_path / "model" / "model.safetensors")
     model = load_trained(Home.at(home), None).model
     assert all(torch.equal(exported[name], weight) for name, weight in model.named_parameters())
@@ -62,7 +62,7 @@ def test_another_format_replaces_an_export_only_with_force(command: tuple[object
     assert "For Ollama 0.30.11 or later, run: ollama create" in done(
         *command, "--format=gguf", "--quantize=q4_0", "--force"
     )
-    assert files(tmp_path / "model").keys() == {"README.md", "Modelfile", "model.gguf"}
+    assert files(tmp_path / "model").keys() == {"README.md", "train.toml", "Modelfile", "model.gguf"}
 
 
 def test_export_says_what_is_lost_in_ollama(
