@@ -123,8 +123,8 @@ figures: .venv/extra-check       ## write the generated pages and the plots, fro
 docs: .venv/docs                 ## the documentation site, in build/site; a broken link is an error
 	@$(BIN)/python -m mkdocs build --strict --config-file .ci/mkdocs.yml $(ARGS)
 
-NAMES ?= attack churn clock faults finetune interfaces joining library methods pipeline scale size skipping sync training
-bench: .venv/extra-bench $(if $(filter finetune interfaces,$(NAMES)),build/tasks) $(if $(filter gpu,$(NAMES)),build/novels)  ## the benchmarks, or some: make bench NAMES="sync library"
+NAMES ?= attack churn clock faults finetune inference joining library methods pipeline scale size skipping sync training
+bench: .venv/extra-bench $(if $(filter finetune inference,$(NAMES)),build/tasks) $(if $(filter gpu,$(NAMES)),build/novels)  ## the benchmarks, or some: make bench NAMES="sync library"
 	@for name in $(NAMES); do $(BIN)/python -m tests.benchmarks.$$name --json $(ARGS) || exit 1; done
 
 # ---- The three tiers of CI. docs/contributors/testing.md says what each one checks.

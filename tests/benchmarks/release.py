@@ -12,7 +12,7 @@ import sys
 _LONE_RUNS = "ours_1", "ours_1_half", "ours_1_quarter", "ours_1_eighth"
 README_ROWS = {
     "clock": (),
-    "finetune": ("1700m_one_epoch", "friend"),
+    "finetune": ("135m_bank", "friend"),
     "methods": (*_LONE_RUNS, "ours", "diloco", "noloco", "ours_2", "ours_4", "ours_less_traffic"),
     "scale": ("public_128",),
     "sync": (),

@@ -1,7 +1,6 @@
 """Can people fine-tune a model that is larger than their memory?
 
-    matmul      GOPS of our int8 kernel for 84 tokens and SmolLM2-1.7B's largest matrix, with one thread and with all
-    streaming   gradients of that model, whose layers leave the page cache after each use; `ratio` is the speed over that
+    streaming   gradients of SmolLM2-1.7B, whose layers leave the page cache after each use; `ratio` is the speed over that
                 with all weights in memory. Both use activation checkpointing, but only the first gives freed memory back.
     llama_8b    random 4-bit weights: `init`, two short steps of a friend with `--memory 3.9`, and that friend's two
                 exports in bf16
@@ -27,7 +26,6 @@ import statistics
 import subprocess
 import tempfile
 import time
-import timeit
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -36,7 +34,6 @@ from unittest import mock
 import psutil
 import torch
 
-from kernels import int8
 from model.architectures.streaming import _CpuLayerStream
 from model.formats.hub_download import download_small_files
 from model.training.device_backend import DeviceBackend
@@ -73,25 +70,6 @@ def training_figures(peer: Command) -> Figures:
         "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
         "precision": settings["precision"],
         "optimizations": settings["optimizations"],
-    }
-
-
-def matmul(_: Path) -> Figures:
-    inputs, weight = (torch.randint(-127, 128, (rows, 2048), dtype=torch.int8) for rows in (84, 8192))
-    num_threads = torch.get_num_threads()
-
-    def gops(threads: int) -> float:
-        torch.set_num_threads(threads)
-        seconds = timeit.timeit(lambda: int8._native_matmul(inputs, weight.T), number=5) / 5
-        return 2 * len(inputs) * weight.numel() / seconds / 1e9
-
-    pairs = [(gops(1), gops(num_threads)) for _ in range(30)]
-    one, every = map(statistics.median, zip(*pairs, strict=True))
-    return {
-        "one_thread": round(one),
-        "all_threads": round(every),
-        "threads": num_threads,
-        "ratio": round(every / one, 2),
     }
 
 
@@ -176,7 +154,6 @@ def calculated(folder: Path) -> Figures:
 
 ROWS: dict[str, Callable[[Path], Figures]] = {
     "streaming": streaming,  # first, because it measures the memory of this process
-    "matmul": matmul,
     "llama_8b": llama_8b,
     "cuda_32b": partial(on_cuda_stub, model="32b"),
     "cuda_70b": partial(on_cuda_stub, model="70b"),

@@ -1,6 +1,6 @@
 """Does a pipeline gain by skipping stages? The benchmark `pipeline` times it with real processes.
 
-small … unequal_compute   the time of an iteration with our planner's plan, on an idle machine (skipping_runs/plans.py)
+small … head_linkfix      the time of an iteration with our planner's plan, on an idle machine (skipping_runs/plans.py)
 full … paper              the loss with each rule for skipping, and its speed-up (skipping_runs/rules.py)
 full_half                 `full` with half the steps; the speed-ups need both rows
 """

@@ -1,7 +1,7 @@
 """Fills the Jinja templates in docs/templates with the results in docs/results.
 
 A template sees each benchmark by its name, as in `{{ clock.scratch_two.speedup | fixed(2) }}`. It also has
-`source("attack", "audit_*")`, which names the commit, the date and the machine of these rows, or of all rows.
+`source("attack")`, a link to the stored rows, and `first_date` and `last_date`, between which all rows were measured.
 The README sees only the rows that a release repeats.
 `law_points` and `averages_per_speedup` describe the scaling law. `reference` is the module reference.py.
 """
@@ -10,7 +10,6 @@ import difflib
 import fnmatch
 import json
 import math
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TypedDict
@@ -105,6 +104,7 @@ def _render(root: Path, page: str) -> str:
     results = _results(root)
     if page == "README.md":
         results = {name: _matching(results[name], rows) for name, rows in README_ROWS.items() if name in results}
+    dates = [row["source"]["date"] for rows in results.values() for row in rows.values()]
     environment = jinja2.Environment(undefined=jinja2.StrictUndefined, trim_blocks=True, keep_trailing_newline=True)
     environment.filters["fixed"] = lambda number, digits=0: f"{+number:,.{digits}f}"
     environment.filters["percent"] = lambda fraction, digits=0: f"{100 * fraction:.{digits}f} %"
@@ -113,7 +113,9 @@ def _render(root: Path, page: str) -> str:
         reference=reference,
         law_points=law_points,
         averages_per_speedup=AVERAGES_PER_SPEEDUP,
-        source=lambda benchmark, *patterns: _source(_matching(results[benchmark], patterns)),
+        source=lambda benchmark: f"[`{benchmark}`](../results/{benchmark}.json)",
+        first_date=min(dates),
+        last_date=max(dates),
     )
     return f"{text}\n<!-- `make figures` generates this file from {_template(page)}. -->\n"
 
@@ -126,14 +128,3 @@ def _matching(rows: Rows, patterns: Sequence[str]) -> Rows:
             raise jinja2.UndefinedError(f"no stored row matches {pattern}")
         found |= {name: rows[name] for name in names}
     return found
-
-
-def _source(rows: Rows) -> str:
-    """The command and the versions of a table. Rows are named unless they have the most common version."""
-    versions: defaultdict[str, list[str]] = defaultdict(list)
-    for name, row in rows.items():
-        versions["commit {commit} ({date}), on {machine}".format(**row["source"])].append(f"`{name}`")
-    usual, *others = sorted(versions, key=lambda version: -len(versions[version]))
-    (command,) = {row["source"]["command"] for row in rows.values()}
-    exceptions = [f"{', '.join(versions[version])} ran at {version}." for version in others]
-    return "\n".join([f"`{command}` ran at {usual}.", *exceptions])

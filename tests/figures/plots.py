@@ -16,20 +16,6 @@ if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
 
-def _clock(figure: Figure, rows: Rows) -> None:
-    """The loss of each exported model over the minutes that it took."""
-    axes = figure.subplots()
-    lone = rows["scratch_shorter"], rows["scratch_one"]
-    pair = rows["scratch_two"]
-    minutes = [run["seconds"] / 60 for run in lone]
-    axes.plot(minutes, [run["loss"] for run in lone], "o-", color="grey", label="1 peer")
-    axes.plot(pair["seconds"] / 60, pair["loss"], "s", markersize=8, label="2 peers")
-    axes.margins(0.15, 0.35)  # leaves room for the legend
-    axes.set(
-        title="1m from scratch", xlabel="minutes to the exported model", ylabel="loss (bits per byte)", xlim=(0, None)
-    )
-
-
 def _methods(figure: Figure, rows: Rows) -> None:
     """Loss curves of each method with eight peers, and of ours with fewer."""
     by_method, by_peers = figure.subplots(ncols=2, sharey=True)
@@ -72,7 +58,7 @@ def _speedup(figure: Figure, rows: Rows) -> None:
     axes.minorticks_off()
 
 
-PLOTS = {"clock": ("clock", _clock), "methods": ("methods", _methods), "speedup": ("methods", _speedup)}
+PLOTS = {"methods": ("methods", _methods), "speedup": ("methods", _speedup)}
 """For each picture, its benchmark and the function that draws it."""
 
 

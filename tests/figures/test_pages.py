@@ -1,8 +1,7 @@
-"""Published figures are those that a benchmark has stored, and name their commit and date."""
+"""Published figures are those that a benchmark has stored, with their commit and date."""
 
 import json
 import math
-import re
 import shutil
 import subprocess
 from pathlib import Path
@@ -10,8 +9,9 @@ from pathlib import Path
 import jinja2
 import pytest
 
+from tests import ROOT
 from tests.benchmarks.harness import arguments_for
-from tests.benchmarks.results import PUBLISHED, Results
+from tests.benchmarks.results import PUBLISHED, Results, write_rows
 from tests.figures.pages import CURVES, LOSS_TOLERANCE, PAGES, LossCurve, differences, publish, stored_curves
 
 
@@ -102,18 +102,16 @@ def test_only_a_change_within_the_tolerance_is_ignored(root: Path) -> None:
     assert differences(root, curves=swarm_curve(loss=math.nan))
 
 
-def test_a_table_names_the_commit_and_the_date_of_its_own_rows(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("tests.benchmarks.results._machine", lambda: "a laptop")
-    for row, commit in {"clean": "old", "single1": "new", "single2": "new", "audit": "other"}.items():
-        monkeypatch.setattr("tests.benchmarks.results._commit", lambda commit=commit: commit)
-        results_of("attack").store(row, {})
-    (root / "docs" / "templates" / "benchmarks.md.jinja").write_text('{{ source("attack", "clean", "single*") }}\n')
+def test_the_page_names_the_dates_of_its_rows_and_links_to_their_commits(root: Path) -> None:
+    stored = root / PUBLISHED / "library.json"
+    source = json.loads(stored.read_text())["ours"]["source"]
+    assert source.keys() == {"command", "commit", "machine", "date"}
+    stored.write_text(stored.read_text().replace(source["date"], "2020-01-02"))
+    template = root / "docs" / "templates" / "benchmarks.md.jinja"
+    template.write_text('{{ first_date }} {{ last_date > first_date }} {{ source("library") }}\n')
     publish(root, curves=swarm_curve())
-    assert re.match(
-        r"`python -m tests.benchmarks.attack` ran at commit new \(\d{4}-\d\d-\d\d\), on a laptop.\n"
-        r"`clean` ran at commit old \(\d{4}-\d\d-\d\d\), on a laptop.\n\n",
-        (root / "docs/reference/benchmarks.md").read_text(),
-    )
+    page = (root / "docs/reference/benchmarks.md").read_text()
+    assert page.startswith("2020-01-02 True [`library`](../results/library.json)\n")
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
@@ -135,10 +133,10 @@ def test_a_resumed_benchmark_skips_only_the_rows_of_this_code(root: Path) -> Non
 
 @pytest.mark.slow
 def test_a_plot_is_drawn_again_when_its_results_change(root: Path) -> None:
-    clock = results_of("clock")
-    for row in ("shorter", "one", "two"):
-        clock.store(f"scratch_{row}", {"seconds": 60.0, "loss": 2.0})
+    methods = json.loads((ROOT / PUBLISHED / "methods.json").read_text())
+    write_rows(root / PUBLISHED / "methods.json", methods)
     publish(root, curves=swarm_curve())
     assert not differences(root, curves=swarm_curve())
-    clock.store("scratch_two", {"seconds": 30.0, "loss": 2.0})
-    assert differences(root, curves=swarm_curve()) == ["The plot of `clock` shows other results; run `make figures`"]
+    methods["noloco"]["mb_per_peer"] += 10
+    write_rows(root / PUBLISHED / "methods.json", methods)
+    assert differences(root, curves=swarm_curve()) == ["The plot of `methods` shows other results; run `make figures`"]

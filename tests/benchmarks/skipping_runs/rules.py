@@ -4,7 +4,6 @@
     shallow       the control: a model that has only the first four stages
     late          the first three stages and one of the last three, as with `pipeline.skipping = "always"`
     paper         SkipPipe's rule (arXiv 2502.19913): stage 0 and any three others; neighbours may be swapped
-    growing       the first three stages for half of the run, and then four, five and six (RaPTr, arXiv 2402.05913)
     around_slow   the default if the last two stages have slow machines: only every third micro-batch visits them
 
 All rules get the same batches. Gradients and inner steps are those of real peers. The network is left out, so times are
@@ -54,15 +53,14 @@ EVALUATION_SEQUENCES = 16
 NUM_STAGES = 6
 SLOW_STAGES = (4, 5)
 SLOWDOWN = 3.0
-RULES: dict[str, Callable[[int, float], Iterable[int]]] = {
-    "full": lambda number, done: range(6),
-    "shallow": lambda number, done: range(4),
-    "around_slow": lambda number, done: PipelineSpec(stages=6).patterns[1][number % 3],
-    "growing": lambda number, done: range(max(3, 1 + int(6 * done))),
-    "late": lambda number, done: PipelineSpec(stages=6, skipping="always").patterns[0][number % 3],
-    "paper": lambda number, done: random.Random(number).choice(orders(6, 4)),
+RULES: dict[str, Callable[[int], Iterable[int]]] = {
+    "full": lambda number: range(6),
+    "shallow": lambda number: range(4),
+    "around_slow": lambda number: PipelineSpec(stages=6).patterns[1][number % 3],
+    "late": lambda number: PipelineSpec(stages=6, skipping="always").patterns[0][number % 3],
+    "paper": lambda number: random.Random(number).choice(orders(6, 4)),
 }
-"""The stages that a micro-batch visits, from its number and the fraction of the run that is done."""
+"""The stages that a micro-batch visits, from its number."""
 FIELDS: dict[str, Any] = {
     "model": {
         "vocab_size": VOCABULARY,
@@ -119,7 +117,7 @@ def train(rule: str, *, tokens: Tokens, seed: int, num_steps: int) -> tuple[list
     trained: set[int] = set()
     for step in range(num_steps):
         done = step / num_steps
-        paths = [tuple(RULES[rule](step * MICROBATCHES + place, done)) for place in range(MICROBATCHES)]
+        paths = [tuple(RULES[rule](step * MICROBATCHES + place)) for place in range(MICROBATCHES)]
         for path, count in Counter(paths).items():  # together, because that is faster
             _visit([learners[stage] for stage in path], source.next(count * MICROBATCH_SEQUENCES))
         for learner in learners:

@@ -1,7 +1,7 @@
 """The work of `chat` and `evaluate` in a plain script of transformers, with the merged export of the same model.
 
-python -m tests.benchmarks.interfaces_runs.rival chat MODEL DTYPE MAX_TOKENS MESSAGE
-python -m tests.benchmarks.interfaces_runs.rival evaluate MODEL TASK [FURTHER_QUESTION …]
+python -m tests.benchmarks.inference_runs.rival chat MODEL DTYPE MAX_TOKENS MESSAGE
+python -m tests.benchmarks.inference_runs.rival evaluate MODEL TASK [FURTHER_QUESTION …]
 """
 
 import sys

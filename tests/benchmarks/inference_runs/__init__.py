@@ -1,0 +1,1 @@
+"""The rival of the benchmark `inference`."""

@@ -1,1 +1,0 @@
-"""The programs that the benchmark `interfaces` starts: the rival, and scripts that time what is not a command."""
