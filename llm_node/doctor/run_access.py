@@ -148,11 +148,8 @@ async def _ask(transport: Libp2pTransport, address: str, request: JoinRequest) -
 
 
 def _stored_membership(manifest: Manifest, request: JoinRequest) -> Membership:
-    membership = Membership(RunFacts(manifest), unix_time=time.time)
-    if request.folder is not None:
-        with contextlib.suppress(ProtocolError):
-            membership.facts.update(ControlFile(request.folder, manifest).read_signed())
-    return membership
+    facts = RunFacts(manifest) if request.folder is None else ControlFile(request.folder, manifest).read_facts()
+    return Membership(facts, unix_time=time.time)
 
 
 def _run_finding(found: RunNode | None, problems: list[str], *, addresses: list[str], no_way: str = "") -> Finding:

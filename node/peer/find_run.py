@@ -20,7 +20,7 @@ from node.storage.migrations import migrate_run
 from node.swarm.control_file import ControlFile
 from node.swarm.control_gossip import exchange_control
 from protocol.deadlines import LONG_PATIENCE_S, PING_S, RETRY_SOON_S
-from protocol.errors import LlmNodeError, NoWayError, ProtocolError, TransportError, UserError
+from protocol.errors import LlmNodeError, NoWayError, TransportError, UserError
 from protocol.identity import PeerId
 from protocol.libp2p.addresses import PUBLIC_RELAYS, is_loopback, is_public, relay_of, split_address
 from protocol.libp2p.proxy import proxy_problem
@@ -30,7 +30,6 @@ from protocol.run.manifest import Manifest
 from protocol.run.manifest_transfer import fetch_manifest
 from protocol.run.membership import OTHER_ORGANISER, OTHER_RUN, Membership
 from protocol.run.private_streams import NotInvitedError
-from protocol.run.run_facts import RunFacts
 from protocol.run.signed_manifest import SignedManifest, UnreadableRunError
 from protocol.wire.transport import Transport
 
@@ -112,7 +111,8 @@ class JoinRequest:
 async def enter_run(
     transport: Transport, request: JoinRequest, *, events: EventLog
 ) -> tuple[SignedManifest, Certificate | None]:
-    """Find the run and this peer's certificate for it. The certificate and the control record are stored in its folder.
+    """Find the run and this peer's certificate for it. The certificate, the control record and the revocations
+    are stored in its folder.
 
     Raises:
         UserError: no node of the run answers, this peer is not invited, or the run needs another version.
@@ -122,24 +122,25 @@ async def enter_run(
         async with asyncio.timeout(PING_S):
             if newer := await NewRuns(transport, options=request.options, events=events).find(signed.manifest):
                 signed, source = newer, PeerId(newer.manifest.organiser)
-    membership = Membership(RunFacts(signed.manifest), unix_time=time.time)
     file = ControlFile(request.home.root / HomeFile.RUNS / signed.manifest.run_id, signed.manifest)
-    with contextlib.suppress(ProtocolError):
-        membership.facts.update(file.read_signed())
+    membership = Membership(file.read_facts(), unix_time=time.time)
     if source is not None:
         await exchange_control(transport, source, membership.facts)
-    certificate = choose_certificate(membership, transport.peer_id, request.certificates(transport.peer_id))
-    folder = request.home.run(signed.manifest.run_id)
-    if certificate is not None:
-        keep_certificate(folder, certificate)
-    if membership.facts.signed_control:
-        with contextlib.suppress(UserError):  # on a full disk, the peer fetches it again
-            file.keep(membership.facts.signed_control)
+    try:
+        certificate = choose_certificate(membership, transport.peer_id, request.certificates(transport.peer_id))
+        folder = request.home.run(signed.manifest.run_id)
+        if certificate is not None:
+            keep_certificate(folder, certificate)
+    finally:  # a refusal must hold at the next start too
+        with contextlib.suppress(UserError):  # the disk is full, or a refused newcomer has no folder
+            file.keep_facts(membership.facts)
     return signed, certificate
 
 
 def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certificate | None]) -> Certificate | None:
     """The first of this peer's `own` certificates that is valid, or else one from the invitation of an open run.
+
+    A peer with a revoked invitation does not get that one, because the same command would then undo the revocation.
 
     Returns:
         None if this is the organiser's key, which needs no certificate.
@@ -151,7 +152,8 @@ def choose_certificate(membership: Membership, peer: PeerId, own: Iterable[Certi
     if not membership.problem(peer, None):
         return None
     candidates = [certificate for certificate in own if certificate is not None]
-    if (ticket := membership.facts.control.open_ticket) is not None:
+    is_revoked = any(certificate.invitation.key in membership.facts.revoked for certificate in candidates)
+    if (ticket := membership.facts.control.open_ticket) is not None and not is_revoked:
         candidates.append(ticket.certify(peer))
     for certificate in candidates:
         if not membership.problem(peer, certificate):

@@ -34,6 +34,9 @@ class ShownPeer(Protocol):
     @property
     def shown_state(self) -> str: ...
 
+    @property
+    def why_excluded(self) -> str: ...
+
 
 class OwnerView:
     """The `OwnNode` of a training peer. Its buttons have the same effect as `llm-node pause` and `resume`."""
@@ -63,6 +66,7 @@ class OwnerView:
             limits=monitor.limits.lines(),
             standing=standing,
             standing_text=self._peer.standing.text,
+            why_excluded=self._peer.why_excluded,
         )
 
     def pause(self, duration_s: float) -> None:

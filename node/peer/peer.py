@@ -144,6 +144,15 @@ class Participant(ABC):
         """Explains the state "waiting" to the owner."""
         return self._waiting.text
 
+    @property
+    def why_excluded(self) -> str:
+        """Why this peer may no longer take part, and the remedy; empty if it may."""
+        try:
+            self._check_membership()
+        except UserError as error:
+            return str(error)
+        return "" if self._exclusion is None else str(self._exclusion)
+
     def stop(self) -> None:
         """Save a checkpoint, hand over and leave. The step in progress is dropped."""
         self._is_stopped = True
@@ -170,6 +179,8 @@ class Participant(ABC):
                     await self._train_in_phases()
             finally:
                 self.hand_over.end()
+            if self._exclusion is not None:
+                await self.node.control_gossip.store()  # now, so that the exclusion holds at the next start
         if self._exclusion is not None:
             raise self._exclusion
         if self.lifecycle.has_done_work or self._pausing.has_missed_end:
@@ -301,7 +312,7 @@ class Participant(ABC):
     def _check_membership(self) -> None:
         self.session.run.facts.control.check_understood()
         if problem := self.node.membership.problem(self.session.run.peer, self.node.resources.certificate):
-            raise NotInvitedError(problem)
+            raise NotInvitedError(problem, has_credit=self.shown.session.announcement.credit.tokens > 0)
         if self._exceeds_privacy():
             raise UserError(
                 "this peer has trained for the run's whole original length, and more steps would raise your ε, so with "

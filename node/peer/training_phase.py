@@ -95,6 +95,7 @@ class TrainingPhase:
         session.announcement.result = session.announcement.ending = None  # those of an earlier training phase
         learner = await self._workload.new_learner()
         learner.state.num_rollbacks = num_rollbacks
+        learner.state.invitation = session.run.member.invitation
         learner.state.tokens = session.progress.tokens  # counted over all training phases
         offers = AvailableSnapshots(session.run)
         snapshots = Snapshots(learner, offers=offers, node=session.node, announcement=session.announcement)

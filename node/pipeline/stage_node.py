@@ -16,6 +16,7 @@ class StageNode(SwarmNode):
         self._machine = machine
         self.directory = StageDirectory(machine.directory, identity=resources.identity, membership=self.membership)
         self.clock = machine.clock
+        self.facts.revoked |= machine.facts.revoked
         announcement.continue_from(machine.stored_record(resources.identity.peer_id))
         own = machine._announcement
         announcement.name = own.name

@@ -88,6 +88,8 @@ class TrainingState:
         self.steps_in_round = 0
         self._steps_of_last_rounds = deque([0], maxlen=num_slices)
         self.tokens = 0
+        self.invitation = ""
+        """The key of the invitation with which this peer has trained its `tokens`."""
         self.num_changes = 0
         """Grows whenever the weights change."""
         self._has_ended = False
@@ -301,15 +303,20 @@ class TrainingState:
             "round": self.round,
             "steps_in_round": self.steps_in_round,
             "tokens": self.tokens,
+            "invitation": self.invitation,
             "is_shared": self.is_shared,
             "losses": asdict(self.losses),
             "num_rollbacks": self.num_rollbacks,
         }
 
     def count_earlier(self, meta: Mapping[str, Any]) -> None:
-        """Continue the count of tokens of an earlier session. See `Learner.continue_from`."""
+        """Continue the count of tokens of an earlier session. See `Learner.continue_from`.
+
+        Tokens from another invitation are left out, because it may be revoked. Otherwise the peer's stored record has them.
+        """
         self._learner.continue_from(meta)
-        self.tokens = max(self.tokens, int(meta["tokens"]))
+        if meta.get("invitation", self.invitation) == self.invitation:
+            self.tokens = max(self.tokens, int(meta["tokens"]))
 
     def restore(self, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         """Load a state that `checkpoint` or `weights_only_checkpoint` returned.

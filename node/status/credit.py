@@ -24,17 +24,12 @@ class CreditSums:
     def __init__(self, store: StatusStore, facts: RunFacts) -> None:
         self._store = store
         self._facts = facts
-        revoked = set(facts.control.revoked)
-        self.seen = [
-            seen
-            for peer, seen in store.current.items()
-            if revoked.isdisjoint((peer, seen.record.machine, seen.record.invitation))
-        ]
+        self.seen = [seen for seen in store.current.values() if not facts.is_revoked(seen.record)]
         """The current peers."""
         self.machines = _with_tokens(fold_machines(self.seen), at_least=store.saved.machine_tokens)
         """The current peers, by machine."""
-        self._former = store.former_peers(revoked=revoked)
-        self._copied = store.saved if store.saved.num_revoked == len(facts.control.revoked) else SavedTotals()
+        self._former = store.former_peers(revoked=facts.revoked)
+        self._copied = store.saved if store.saved.num_revoked == len(facts.revoked) else SavedTotals()
 
     def totals(self) -> Totals:
         """The sums over all peers. For `tokens`, the claims of public peers count only in a run without audits."""

@@ -53,9 +53,12 @@ MAX_PROMPTS = 3
 MAX_SAMPLE_CHARS = 400
 MAX_WARNINGS = 20
 
-PeerState = Literal["joining", "waiting", "training", "finishing", "paused", "leaving", "serving", "spare", "silent"]
+PeerState = Literal[
+    "joining", "waiting", "training", "finishing", "paused", "leaving", "serving", "spare", "silent", "revoked"
+]
 """The state that the peer published last. silent: its records have stopped, and the last state was not `leaving`.
-spare: a machine without stages, which can take over from another. finishing: it has done the last round."""
+spare: a machine without stages, which can take over from another. finishing: it has done the last round.
+revoked: the organiser has revoked its invitation or has excluded it, so its claims are not shown."""
 Reason = Literal[
     PauseReason, "silent", "refused", "behind", "connection", "duty", "throttled", "slow", "resting", "held_up"
 ]
@@ -247,6 +250,8 @@ class SwarmStatus(Message):
     """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count
     exchanges_failed: Count
+    """Sums over the peers. Both partners count an average, so the page and `status` show half of `exchanges_ok`. A failure
+    may be counted by one partner or by both."""
     sent_bytes: Count
     received_bytes: Count
 
@@ -330,6 +335,9 @@ class InvitationStatus(Message):
     is_harmful: bool
     num_harmful_peers: Count
     """The invitation's peers with a valid `harmful` verdict. The invitation as a whole may still be useful."""
+    is_revoked: bool = False
+    num_revoked_peers: Count = 0
+    """The invitation's machines that are revoked with it, or that the organiser has excluded one by one."""
 
     @property
     def num_updates(self) -> int:
@@ -369,7 +377,7 @@ class CurveMark(Message):
     """Something that happened at the Unix time `at_s`, and may explain a change in the curve."""
 
     at_s: Seconds
-    kind: Literal["joined", "left", "rollback"]
+    kind: Literal["joined", "left", "revoked", "rollback"]
     name: ShortText
     """The name of the peer; for a rollback, the round from which the run goes on."""
 
@@ -490,7 +498,7 @@ class StatusDocument(Message):
     sites: list[SiteStatus] = Field(default=[], max_length=MAX_PEERS)
     """Only with local data. Those with a problem come first."""
     invitations: Annotated[list[InvitationStatus], Field(max_length=MAX_INVITATIONS)]
-    """Harmful ones first."""
+    """Harmful ones first, then those with revocations."""
     amendments: Annotated[list[AmendmentStatus], Field(max_length=MAX_AMENDMENTS)]
     """Oldest first."""
     curve: Curve

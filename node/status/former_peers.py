@@ -6,6 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple, Self
 
 from node.status.document import MAX_CONTRIBUTORS, display_name
+from protocol.run.invitations import Invitation
 from protocol.run.records import PeerRecord, TrainerRecord
 
 
@@ -36,11 +37,15 @@ class FormerPeers:
         """`trusted_tokens`, `public_tokens`, and the counters of exchanges and bytes under their names in a record."""
         self.contributions = defaultdict[ContributorKey, Counter[str]](Counter)
         """The `peers` and `tokens` of each contributor that has trained."""
+        self.num_revoked = Counter[Invitation]()
+        """The number of peers that are left out, by invitation."""
         self._largest: list[ContributorKey] | None = None
 
     def add(self, record: TrainerRecord, *, was_verified: bool, sign: int = 1) -> None:
         """Count a record. With a `sign` of -1, this is undone."""
         if not self.revoked.isdisjoint((record.peer, record.invitation)):
+            if record.certificate is not None:
+                self.num_revoked[record.certificate.invitation] += sign
             return
         self.totals["trusted_tokens" if record.is_trusted else "public_tokens"] += sign * record.tokens
         for name in ("exchanges_ok", "exchanges_failed", "sent_bytes", "received_bytes"):

@@ -104,6 +104,8 @@ def next_step(document: StatusDocument, viewer: Viewer, *, peer: str = "") -> Se
 
 def _volunteers_step(document: StatusDocument, phase: RunPhase, *, peer: str) -> str:
     own = next((status for status in document.peers if status.peer == peer), None)
+    if own is not None and own.state == "revoked":
+        return "The organiser has revoked your node, so its credit is removed."
     if own is not None and own.has_final_model and phase == "finished":
         return "Thank you for your help. Save your copy of the model with `llm-node export FOLDER`."
     if document.swarm.ending is not None:

@@ -39,6 +39,7 @@ class OwnNodeStatus:
         limits: each limit in a few words.
         standing: whether the peer is trusted or verified, or why not (averaging/defence/reputations.py).
         standing_text: what that means, and the remedy; empty for a trusted peer.
+        why_excluded: why the peer may no longer take part, and the remedy, as its terminal says it; empty if it may.
     """
 
     peer: str
@@ -54,6 +55,7 @@ class OwnNodeStatus:
     limits: list[str]
     standing: str = "trusted"
     standing_text: str = ""
+    why_excluded: str = ""
 
 
 class OwnNode(Protocol):

@@ -79,6 +79,9 @@ class PageView:
             return view
         # The node has written these sentences itself.
         sentences = {name: self._json(_split(getattr(own, name))) for name in ("why_paused", "standing_text")}
+        sentences["change_limits"] = self._json(parts_of("Change them with `llm-node limits`."))
+        if own.why_excluded:  # such a peer knows nothing about the run's present state
+            view["next_step"] = self._json(_split(f"{own.why_excluded[0].upper()}{own.why_excluded[1:].rstrip('.')}."))
         return view | {"node": asdict(own) | sentences}
 
     def _json(self, parts: list[Part]) -> list[dict[str, str]]:

@@ -115,7 +115,14 @@ class StatusNode(SwarmNode):
             if self.awaits_curve:
                 curve = Curve()
             self._update_history()
-            status = swarm_status(self._history, self.facts, reputations=self.reputations, curve=curve, now_s=now_s)
+            status = swarm_status(
+                self._history,
+                self.facts,
+                reputations=self.reputations,
+                curve=curve,
+                now_s=now_s,
+                viewer=self.transport.peer_id,
+            )
             join = self.join_instructions if status.run.is_open else None
             self._status = status.model_copy(update={"samples": self.samples, "join": join})
         return self._status
@@ -272,7 +279,8 @@ class StatusNode(SwarmNode):
 
     async def _extend_timeline(self) -> None:
         machines = fold_machines(self._history.current.values())
-        self._timeline.note_peers(machines, now_s=self.resources.unix_time())
+        revoked = {peer for peer, machine in machines.items() if self.facts.is_revoked(machine.record)}
+        self._timeline.note_peers(machines, now_s=self.resources.unix_time(), revoked=revoked)
         self._timeline.add_point(self.status().swarm, now_s=self.resources.unix_time())
 
     async def _extend_spare_timeline(self) -> None:

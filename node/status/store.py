@@ -327,7 +327,12 @@ class StatusStore:
 
 
 def _with_total_credit(record: PeerRecord, last: PeerRecord | None) -> PeerRecord:
-    """The record with its peer's credit in its counters. A peer that could not save its history may report too little."""
+    """The record with its peer's credit in its counters. A peer that could not save its history may report too little.
+
+    Credit from another invitation counts only if the peer reports it, because that invitation may be revoked.
+    """
+    if last is not None and last.invitation != record.invitation:
+        last = None
     names = Credit.model_fields.keys() & type(record).model_fields.keys()
     credit = record.credit
     totals = {name: max(getattr(credit, name), getattr(last, name, 0)) for name in names}

@@ -54,6 +54,7 @@ from node.status.notices import (
 )
 from node.status.pipeline import pipeline_status, stage_statuses
 from node.status.reports import diverged_majority, invitation_statuses, trusted_reports, usual_lag_rounds
+from node.status.revoked import RevokedPeers
 from node.status.sites import ALL_SPENT, known_sites, site_results, wait_notice
 from node.status.store import SeenExchange, SeenRecord, StatusStore
 from node.swarm.amendment_list import describe_amendments
@@ -80,6 +81,7 @@ _MEASURING_FACTOR = 2
 """This much later, all peers that measure the held-out loss of a round have usually reported it. In the same unit."""
 _NAMED_INVITATIONS = 5
 _LIVE_STATES = ("joining", "waiting", "training", "finishing", "spare")
+_BEST_FIRST = ("alone", "averaged", "clipped", "timeout", "lost", "refused")
 _PUBLISHED = [name for name in PeerStatus.model_fields if name in TrainerRecord.model_fields]
 
 _SENTENCES: dict[Reason, str] = {
@@ -104,14 +106,16 @@ _SENTENCES: dict[Reason, str] = {
 
 
 def swarm_status(
-    store: StatusStore, facts: RunFacts, *, reputations: Reputations, curve: Curve, now_s: float
+    store: StatusStore, facts: RunFacts, *, reputations: Reputations, curve: Curve, now_s: float, viewer: str = ""
 ) -> StatusDocument:
     """The status document at the Unix time `now_s`, without samples and instructions for joining.
 
-    Revoked invitations and peers are left out. They would otherwise look like broken ones, and their claims would stay
-    in the totals.
+    Revoked invitations and peers count in no figure (revoked.py).
+
+    Args:
+        viewer: the id of the node that has the store. If it is revoked, it hears no other node, so none is called silent.
     """
-    return _DocumentBuilder(store, facts, reputations=reputations, now_s=max(now_s, 0.0)).document(curve)
+    return _DocumentBuilder(store, facts, reputations=reputations, now_s=max(now_s, 0.0), viewer=viewer).document(curve)
 
 
 class _Listed(NamedTuple):
@@ -139,7 +143,9 @@ class _Losses(NamedTuple):
 class _DocumentBuilder:
     """The swarm at one moment. Each part of the document has a method."""
 
-    def __init__(self, store: StatusStore, facts: RunFacts, *, reputations: Reputations, now_s: float) -> None:
+    def __init__(
+        self, store: StatusStore, facts: RunFacts, *, reputations: Reputations, now_s: float, viewer: str
+    ) -> None:
         self._store = store
         self._facts = facts
         self._manifest = facts.manifest
@@ -151,7 +157,10 @@ class _DocumentBuilder:
         self._records = [seen.record for seen in self._seen]
         self._trainers = [record for record in self._records if isinstance(record, TrainerRecord)]
         self._machines = self._credit.machines
+        self._revoked = RevokedPeers(store, facts)
         self._listed = _listed(self._machines.values(), now_s)
+        if viewer in self._revoked:
+            self._listed = [peer for peer in self._listed if peer.state != "silent"]
         self._present = [peer for peer in self._listed if peer.state in _LIVE_STATES and peer.record.role == "trainer"]
         self._live = [record for peer in self._present for record in peer.stage_peers.values() or [peer.record]]
         """The trainers on the present machines."""
@@ -194,7 +203,7 @@ class _DocumentBuilder:
             warnings=self._warnings()[:MAX_WARNINGS],
             contributors=self._credit.contributors(),
             sites=[site.status for site in sites],
-            invitations=invitations,
+            invitations=self._revoked.added_to(invitations),
             amendments=[AmendmentStatus(from_round=first, text=text) for first, text in amendments],
             curve=curve,
         )
@@ -372,11 +381,13 @@ class _DocumentBuilder:
         for peer in shown:
             record = peer.record
             reason: Reason | None = "silent" if peer.state == "silent" else record.pause_reason
+            if peer.state == "leaving" and reason != "quota":  # only that pause is also a reason to leave
+                reason = None
             if peer.state == "training":
                 reason = self._exchange_problem(record, refused) or self._site_wait(record)
                 reason = reason or _slowness(record, typical.get(record.stage, 0.0))
             statuses.append(self._peer_status(peer, reason))
-        return statuses
+        return statuses + self._revoked.statuses(now_s=self._now_s, limit=MAX_PEERS - len(statuses))
 
     def _peer_status(self, peer: _Listed, reason: Reason | None) -> PeerStatus:
         record = peer.record
@@ -429,11 +440,13 @@ class _DocumentBuilder:
         return None
 
     def _exchanges(self) -> list[ExchangeStatus]:
-        """Both partners report each exchange. If they report the same outcome, it is listed once."""
-        once: dict[tuple[int, str, frozenset[str | None]], SeenExchange] = {}
+        """Both partners report each exchange. It is listed once, with the worse outcome."""
+        once: dict[tuple[int, frozenset[str | None]], SeenExchange] = {}
         for exchange in reversed(self._store.exchanges):
             note = exchange.note
-            once.setdefault((note.round, note.outcome, frozenset((exchange.peer, note.partner))), exchange)
+            key = note.round, frozenset((exchange.peer, note.partner))
+            if key not in once or _BEST_FIRST.index(note.outcome) > _BEST_FIRST.index(once[key].note.outcome):
+                once[key] = exchange
         return [
             ExchangeStatus(
                 peer=self._machine_of(peer),

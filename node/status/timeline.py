@@ -5,7 +5,7 @@ length evenly. It is kept in memory and saved once a minute, so a crash loses at
 """
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from pydantic import BaseModel
@@ -87,8 +87,8 @@ class Timeline:
         state.changes = [mark for mark in marks if mark.kind != "rollback"][MAX_ROLLBACKS - MAX_MARKS :]
         self.save()
 
-    def note_peers(self, latest: Mapping[PeerId, SeenRecord], *, now_s: float) -> None:
-        """Mark the trainers that have joined or left since the last call."""
+    def note_peers(self, latest: Mapping[PeerId, SeenRecord], *, now_s: float, revoked: Collection[str] = ()) -> None:
+        """Mark the trainers that have joined, left or been revoked since the last call."""
         state = self._state
         if self._watching_since_s is None:
             self._watching_since_s = now_s
@@ -96,10 +96,15 @@ class Timeline:
         for peer, seen in latest.items():
             # After a restart of this node, the peers need some time to find it again.
             heard_at_s = max(seen.seen_at_s, self._watching_since_s if peer in state.present else 0.0)
-            if seen.record.role == "trainer" and seen.record.state != "leaving" and now_s - heard_at_s <= GONE_AFTER_S:
+            is_gone = seen.record.state == "leaving" or now_s - heard_at_s > GONE_AFTER_S or peer in revoked
+            if seen.record.role == "trainer" and not is_gone:
                 present[peer] = display_name(seen.record.name, peer)
         joined = [CurveMark(at_s=now_s, kind="joined", name=n) for p, n in present.items() if p not in state.present]
-        left = [CurveMark(at_s=now_s, kind="left", name=n) for p, n in state.present.items() if p not in present]
+        left = [
+            CurveMark(at_s=now_s, kind="revoked" if p in revoked else "left", name=n)
+            for p, n in state.present.items()
+            if p not in present
+        ]
         state.changes = [*state.changes, *joined, *left][MAX_ROLLBACKS - MAX_MARKS :]
         state.present = present
 

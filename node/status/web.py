@@ -271,7 +271,7 @@ class _DocumentCollector(Collector):
         document = self._document
         run = document.run
         swarm = document.swarm
-        peers = document.peers
+        peers = [peer for peer in document.peers if peer.state != "revoked"]
         info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners", "unit"])
         info.add_metric([run.id, run.name, run.partners, run.unit], 1)
         yield info

@@ -64,6 +64,7 @@ class RunFile:
     LAST_WEIGHTS = "last"  # this peer's last weights, if the run has ended with others
     EVENTS = "events.jsonl"  # the log
     CONTROL = "control.bin"  # the newest control record
+    REVOCATIONS = "revocations.bin"  # the signed revocations, which a revoked peer gets in place of the control record
     CERTIFICATE = "certificate.bin"  # this peer's proof of its invitation
     REPUTATIONS = "reputations.json"  # the verdicts on public peers
     PUBLIC_TOKENS = "public-tokens.json"  # the counted tokens of verified peers

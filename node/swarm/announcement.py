@@ -102,9 +102,12 @@ class Announcement:
     _last_changes: dict[str, tuple[object, float]] = field(default_factory=dict)
 
     def continue_from(self, last: PeerRecord | None) -> None:
-        """Keep the credit in this peer's last stored record, and its name unless the owner has given a new one."""
+        """Keep the credit in this peer's last stored record, and its name unless the owner has given a new one.
+
+        Credit from a revoked invitation does not return with a new one.
+        """
         if last is not None:
-            self.earlier = last.credit
+            self.earlier = Credit() if self.facts.is_revoked(last) else last.credit
             self.name = self.name or last.name
 
     @property

@@ -2,6 +2,8 @@
 
 The organiser's commands run beside the bootstrap node. Both change the record through this file, under a lock, and the
 node notices the changes at its next heartbeat.
+A revoked peer gets no further record, but only the signed revocations. They are stored beside the record, so that the peer
+stays out even if no node answers at its next start.
 """
 
 import contextlib
@@ -10,11 +12,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from node.storage.layout import RunFile
-from protocol.errors import UserError
+from protocol.errors import ProtocolError, UserError
 from protocol.helpers.state_files import load_state, read_state, write_state
 from protocol.identity import Identity
-from protocol.run.control import Control, pack_control, unpack_control
+from protocol.run.control import Control, SignedRevocations, pack_control, unpack_control
 from protocol.run.manifest import Manifest
+from protocol.run.run_facts import RunFacts
+from protocol.wire.messages import decode_message, encode_message
 
 
 class ControlFile:
@@ -22,6 +26,7 @@ class ControlFile:
 
     def __init__(self, folder: Path, manifest: Manifest) -> None:
         self.path = folder / RunFile.CONTROL
+        self._revocations_path = folder / RunFile.REVOCATIONS
         self._manifest = manifest
 
     @property
@@ -42,6 +47,20 @@ class ControlFile:
         with contextlib.suppress(OSError):
             return read_state(self.path)
         return b""
+
+    def read_revocations(self) -> SignedRevocations | None:
+        """The stored revocations, whose signature is not checked yet; None if there are none."""
+        with contextlib.suppress(OSError, ProtocolError):
+            return decode_message(read_state(self._revocations_path), SignedRevocations)
+        return None
+
+    def read_facts(self) -> RunFacts:
+        """The facts with the stored record and revocations, as far as these are valid."""
+        facts = RunFacts(self._manifest)
+        with contextlib.suppress(ProtocolError):
+            facts.update(self.read_signed())
+        facts.add_revocations(self.read_revocations())
+        return facts
 
     def read(self) -> Control:
         """The record; the initial one if the file is missing, or damaged like its copy."""
@@ -71,6 +90,14 @@ class ControlFile:
         with self.locked() as stored:
             if unpack_control(signed, self._manifest).number > stored.number:
                 write_state(self.path, signed)
+
+    def keep_facts(self, facts: RunFacts) -> None:
+        """Store the record and the revocations that other nodes have sent. Raises like `locked`."""
+        if facts.signed_revocations is not None:
+            with self.locked():
+                write_state(self._revocations_path, encode_message(facts.signed_revocations))
+        if facts.signed_control:
+            self.keep(facts.signed_control)
 
     def sign(self, changed: Control, organiser: Identity) -> None:
         """Give a changed record the next number, sign it and store it. Call this inside `locked`.

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from node.events import EventLog
 from node.swarm.control_file import ControlFile
-from protocol.deadlines import NOTICE_S, QUICK_REPLY_S
+from protocol.deadlines import NOTICE_S, OVERDUE_S, QUICK_REPLY_S
 from protocol.discovery.directory import Directory
 from protocol.errors import LlmNodeError, ProtocolError, UserError
 from protocol.identity import PeerId
@@ -63,7 +63,10 @@ class ControlGossip:
         self._asked_alone_at_s = -math.inf
         self._watched: set[PeerId] = set()
         self._random = random.Random(transport.peer_id)
+        self._is_bootstrap_node_overdue = False
         self.read_file()
+        facts.add_revocations(self._file.read_revocations())
+        self._stored_revocations = facts.signed_revocations
         serve_private(
             transport, CONTROL_PROTOCOL, self._serve, revocations=lambda: revocations_in(facts.signed_control)
         )
@@ -91,21 +94,24 @@ class ControlGossip:
         # The bootstrap node also sends its record, so that peers need not wait until they see the new number.
         is_bootstrap_node = facts.bootstrap_node == self._transport.peer_id
         offer = facts.signed_control if is_bootstrap_node else b""
-        peers = dict.fromkeys([*self._choose_peers(is_bootstrap_node=is_bootstrap_node), *self._newly_vanished()])
+        chosen = self._choose_peers(is_bootstrap_node=is_bootstrap_node)
+        peers = dict.fromkeys([*chosen, *self._newly_overdue(), *self._newly_vanished()])
         await asyncio.gather(*(exchange_control(self._transport, peer, facts, offer=offer) for peer in peers))
         self._transport.incoming.close_former_members()
         await self.store()
 
     async def store(self) -> None:
-        """Write the newest record to the disk, unless it is there already."""
+        """Write the newest record and revocations to the disk, unless they are there already."""
         facts = self._facts
         self.read_file()
-        if facts.signed_control not in (b"", self._stored):
+        revocations = facts.signed_revocations
+        if facts.signed_control not in (b"", self._stored) or revocations is not self._stored_revocations:
             try:
-                await asyncio.to_thread(self._file.keep, facts.signed_control)
+                await asyncio.to_thread(self._file.keep_facts, facts)
             except UserError:
                 self._events.note_disk(self._file.path, "the disk is full or read-only")
             else:
+                self._stored_revocations = revocations
                 self._events.note_disk(self._file.path, None)
 
     def _choose_peers(self, *, is_bootstrap_node: bool) -> list[PeerId]:
@@ -127,6 +133,16 @@ class ControlGossip:
         ]
         self._random.shuffle(peers)
         return sorted(peers, key=lambda peer: not records[peer].is_trusted)[:NUM_ASKED]  # public peers may lie
+
+    def _newly_overdue(self) -> list[PeerId]:
+        """The bootstrap node, once after its records have stopped.
+
+        That is the first sign of our revocation. So the owner learns the cause before other nodes are reported as gone.
+        """
+        node = self._facts.bootstrap_node
+        was_overdue = self._is_bootstrap_node_overdue
+        self._is_bootstrap_node_overdue = node in self._directory.peers and self._directory.silence_s(node) > OVERDUE_S
+        return [node] if self._is_bootstrap_node_overdue and not was_overdue else []
 
     def _newly_vanished(self) -> list[PeerId]:
         """A few nodes whose records have just stopped without a last one that says so, trusted ones first.

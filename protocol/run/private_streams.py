@@ -21,6 +21,12 @@ from protocol.wire.messages import Message, RefusalText, read_frame, read_messag
 from protocol.wire.transport import Handler, Stream, Transport
 
 MAX_CREDENTIALS_BYTES = 2048
+_USUAL_REMEDY = "ask the organiser for an invitation link, and join with --peer LINK"
+_REMEDIES = {
+    WITHHELD: "tell the organiser, and try again",
+    REVOKED_INVITATION: "ask the organiser for a new link, and join with --peer LINK",
+    REVOKED_PEER: "ask the organiser whether you may join again with a new --home",
+}
 
 
 class CredentialsAnswer(Message):
@@ -42,11 +48,13 @@ class NotInvitedError(UserError):
     Args:
         problem: see `Membership.problem`. If another node has sent it, it may be false.
         revocations: that node's proof, which is not checked yet.
+        has_credit: whether the peer has trained in the run.
     """
 
-    def __init__(self, problem: str, *, revocations: SignedRevocations | None = None) -> None:
-        remedy = "ask the organiser for an invitation link, and join with --peer LINK"
-        super().__init__(f"{problem}; {'tell the organiser, and try again' if problem == WITHHELD else remedy}")
+    def __init__(self, problem: str, *, revocations: SignedRevocations | None = None, has_credit: bool = False) -> None:
+        loses_credit = has_credit and problem in (REVOKED_INVITATION, REVOKED_PEER)
+        consequence = ", so your credit in this run is removed" * loses_credit
+        super().__init__(f"{problem}{consequence}; {_REMEDIES.get(problem, _USUAL_REMEDY)}")
         self.problem = problem
         self.revocations = revocations
 

@@ -53,6 +53,8 @@ class RunFacts:
         """Each control record replaces this object."""
         self.revoked: frozenset[str] = frozenset()
         """`control.revoked` as a set, and the keys from `add_revocations`. A revocation is never taken back."""
+        self.signed_revocations: SignedRevocations | None = None
+        """The last list from `add_revocations` that had new keys."""
         self.changes = Changes()
         """Notified after each read of the directory, so at least once per heartbeat, and after a new control record or
         proposed end. A task that changes other state of this node, for which some task waits, notifies it too."""
@@ -120,8 +122,17 @@ class RunFacts:
 
     def add_revocations(self, revocations: SignedRevocations | None) -> None:
         """Use the list that a node has sent in place of its control record, if the organiser has signed it."""
-        if revocations is not None and revocations.is_of(self.manifest):
+        if (
+            revocations is not None
+            and not self.revoked.issuperset(revocations.revoked)
+            and revocations.is_of(self.manifest)
+        ):
+            self.signed_revocations = revocations
             self.revoked |= frozenset(revocations.revoked)
+
+    def is_revoked(self, record: PeerRecord) -> bool:
+        """Whether the organiser has revoked this record's invitation, or has excluded its peer or machine."""
+        return not self.revoked.isdisjoint((record.peer, record.machine, record.invitation))
 
     # ---- the end
 

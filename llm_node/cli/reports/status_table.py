@@ -40,6 +40,7 @@ _STATE_STYLES = {
     "spare": "cyan",
     "leaving": "dim",
     "silent": "red",
+    "revoked": "red",
 }
 
 
@@ -86,6 +87,7 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
         heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round}{age})"
     activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
     activity += [f"waiting for {', '.join(swarm.awaited_sites)}"] * bool(swarm.awaited_sites)
+    num_averaged = (swarm.exchanges_ok + 1) // 2  # both partners count it
     is_unverified = swarm.claimed_tokens > swarm.tokens
     parts = [
         *([heldout] if run.has_loss else []),
@@ -93,7 +95,7 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
         *([] if swarm.epochs is None else [epochs_done_text(swarm.epochs, run.epochs)]),
         *(["training is over"] if swarm.ending else activity),
         f"{count(swarm.tokens)} {run.unit}" + f" ({count(swarm.claimed_tokens)} claimed)" * is_unverified,
-        f"{count(swarm.exchanges_ok)} exchanges, {count(swarm.exchanges_failed)} failed",
+        f"exchanges: {count(num_averaged)} averaged, {count(swarm.exchanges_failed)} reported as failed",
     ]
     return Text(" · ".join(parts))
 
@@ -106,7 +108,7 @@ def _standing_lines(peers: list[PeerStatus]) -> list[Text]:
     """The first names of each standing; nothing if all peers are trusted. The table has no room for another column."""
     names: dict[str, list[str]] = {}
     for peer in peers:
-        if peer.role == "trainer":
+        if peer.role == "trainer" and peer.state != "revoked":
             names.setdefault(peer.standing, []).append(display_name(peer.name, peer.peer))
     if names.keys() <= {"trusted"}:
         return []
@@ -174,6 +176,8 @@ def _peer_row(peer: PeerStatus) -> list[Text]:
         numbers = [str(peer.round), speed_text(peer.tokens_per_s)]
     numbers += [loss_text(peer.train_loss), loss_text(peer.heldout_loss)]
     numbers += [size(peer.sent_bytes), size(peer.received_bytes)]
+    if peer.state == "revoked":
+        numbers = ["–"] * len(numbers)
     route = Text("relayed", style="yellow") if peer.num_relayed else Text("direct")
     return [name, state, route, *map(Text, numbers)]
 

@@ -8,7 +8,7 @@ import { drawGlance } from "./glance.js";
 import { drawInvitations } from "./invitations.js";
 import { drawJoin } from "./join.js";
 import { drawLogs } from "./logs.js";
-import { drawNextStep, isOver } from "./next_step.js";
+import { drawNextStep, isLastStep } from "./next_step.js";
 import { drawOwnNode, onOwnNodeChange } from "./own_node.js";
 import { drawPeers } from "./peers.js";
 import { drawPipeline } from "./pipeline.js";
@@ -55,7 +55,7 @@ function showLast() {
   if (last === null) return;
   const seconds = Math.max(Date.now() - last.atMs, 0) / 1000;
   const cause = last.hasStopped ? "This node has stopped." : "This node does not answer.";
-  const remedy = isOver(last.view) ? "" : REMEDIES[last.view.viewer];
+  const remedy = isLastStep(last.view) ? "" : REMEDIES[last.view.viewer];
   setText(byId("stale"), `${cause} The page shows what it reported ${duration(seconds)} ago. ${remedy}`);
   show(aged(last.status, seconds), last.view, false);
 }

@@ -13,7 +13,7 @@ const TIME_STEPS = [
 ];
 const MAX_DOTS = 40;
 const MARK_PX = 5;
-const MARKS_LEGEND = { joined: "▲ joined", left: "▼ left", rollback: "┆ rollback" };
+const MARKS_LEGEND = { joined: "▲ joined", left: "▼ left", revoked: "▼ revoked", rollback: "┆ rollback" };
 
 const element = byId("chart");
 let axis = "time";

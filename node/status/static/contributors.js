@@ -5,7 +5,8 @@ import { count, plural } from "./format.js";
 import { standingPill } from "./standing.js";
 
 function item({ name, invitation, is_trusted: isTrusted, is_verified: isVerified, peers, tokens, maxTokens, hasPublic }) {
-  const invited = isTrusted ? `invitation “${invitation}”` : "public invitation";
+  const trusted = invitation.trim() ? `invitation “${invitation}”` : "unnamed invitation";
+  const invited = isTrusted ? trusted : "public invitation";
   const about = peers > 1 ? `${invited}, ${plural(peers, "computer")}` : invited;
   const bar = make("span", "bar");
   bar.style.width = `${(100 * tokens) / maxTokens}%`;

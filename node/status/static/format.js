@@ -67,4 +67,4 @@ export const shortId = (peer) => `…${peer.slice(-8)}`;
 
 export const peerName = (peer) => peer.name.trim() || (peer.role === "trainer" ? shortId(peer.peer) : "organiser");
 
-export const markText = ({ kind, name }) => ({ rollback: `rolled back to ${name}`, amended: name })[kind] ?? `${name} ${kind}`;
+export const markText = ({ kind, name }) => ({ rollback: `rolled back to ${name}`, revoked: `${name} was revoked`, amended: name })[kind] ?? `${name} ${kind}`;

@@ -1,17 +1,19 @@
-// For each invitation, the fractions of its recent updates that trusted peers used, refused, or did not receive.
+// For each invitation, the fractions of its recent updates that trusted peers used, refused, or did not receive; and revocations.
 
 import { byId, labelledCell, make, setPill, setText, shortList } from "./dom.js";
-import { duration, percent, plural, whole } from "./format.js";
+import { UNKNOWN, duration, percent, plural, whole } from "./format.js";
 
 const HEADINGS = [...byId("invitations").tHead.rows[0].cells].slice(1);
 
-function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harmful_peers: numHarmful, used, refused, waited }) {
+function row({ key, name, is_trusted: isTrusted, is_harmful: isHarmful, num_harmful_peers: numHarmful, is_revoked: isRevoked, num_revoked_peers: numRevoked, used, refused, waited }) {
   const total = used + refused + waited;
   const about = make("span", "quiet small", `${key} · ${isTrusted ? "trusted" : "public"}`);
-  const first = make("td", "", make("span", "name", name), " ", about);
+  const first = make("td", "", make("span", "name", name.trim() || "unnamed"), " ", about);
   if (isHarmful) first.append(" ", setPill(make("span", "pill"), "refused", "harms the run"));
   else if (numHarmful) first.append(" ", setPill(make("span", "pill"), "harmful", plural(numHarmful, "harmful peer")));
-  const numbers = [whole(total), ...[used, refused, waited].map((n) => percent(n / Math.max(total, 1)))];
+  const computers = plural(numRevoked, "computer");
+  if (numRevoked) first.append(" ", setPill(make("span", "pill"), "revoked", isRevoked ? `revoked, with ${computers}` : `${computers} revoked`));
+  const numbers = total ? [whole(total), ...[used, refused, waited].map((n) => percent(n / total))] : HEADINGS.map(() => UNKNOWN);
   return make("tr", "", first, ...numbers.map((text, i) => labelledCell(HEADINGS[i].textContent, text)));
 }
 

@@ -5,13 +5,17 @@ import { byId, setSentence } from "./dom.js";
 // Whether the rounds are over, and the peers have left or are about to.
 export const isOver = ({ phase }) => phase === "finished" || phase === "unapproved";
 
-// isLive: whether the node has just answered. Otherwise only the last steps of a run still hold.
+// Whether the next step still holds after the node has stopped.
+export const isLastStep = (view) => isOver(view) || Boolean(view.node?.why_excluded);
+
+// isLive: whether the node has just answered.
 export function drawNextStep(view, isLive) {
   const { next_step: parts, phase, viewer } = view;
-  byId("next-step").hidden = !isLive && !isOver(view);
+  byId("next-step").hidden = !isLive && !isLastStep(view);
   setSentence(byId("next-step"), parts);
-  byId("next-step").dataset.phase = phase;
+  byId("next-step").dataset.phase = view.node?.why_excluded ? "excluded" : phase;
   if (viewer === "visitor") return;
   byId("join-link").hidden = true;
-  byId("join").hidden = byId("join-open").hidden; // members see only a public command, which they can pass on
+  // Members see only a public command, which they can pass on.
+  byId("join").hidden = byId("join-open").hidden || Boolean(view.node?.why_excluded);
 }

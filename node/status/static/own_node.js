@@ -10,7 +10,8 @@ let onChange = () => {};
 // An error of a button is shown until `isSolved` holds for an answer of the node.
 let isSolved = () => true;
 
-function stateLabel(view, isRunning) {
+function stateLabel(view, status, isRunning) {
+  if (node.why_excluded) return status.peers.some(({ peer, state }) => peer === node.peer && state === "revoked") ? "revoked" : "stopped";
   if (isRunning) return node.state;
   if (isOver(view)) return "finished";
   return node.state === "leaving" ? "stopped" : "not answering";
@@ -22,10 +23,10 @@ export function drawOwnNode(view, status, isLive) {
   byId("own").hidden = node === null;
   if (node === null) return;
   if (isLive && isSolved(node)) setText(byId("own-problem"), "");
-  const isRunning = isLive && node.state !== "leaving";
+  const isRunning = isLive && node.state !== "leaving" && !node.why_excluded;
   const total = Math.max(status.swarm.claimed_tokens, node.tokens);
   const fraction = node.tokens ? ` (${percent(node.tokens / total)})` : "";
-  setPill(byId("own-state"), stateLabel(view, isRunning));
+  setPill(byId("own-state"), stateLabel(view, status, isRunning));
   setPill(byId("own-standing"), node.standing, standingLabel(node.standing, node.state));
   byId("own-standing").hidden = byId("own-standing-text").hidden = node.standing === "trusted" || !isRunning;
   setSentence(byId("own-standing-text"), node.standing_text);
@@ -41,6 +42,7 @@ export function drawOwnNode(view, status, isLive) {
     "own-time": node.time_use,
     "own-limits": node.limits.join("; ") || "none",
   });
+  setSentence(byId("own-change-limits"), node.change_limits);
   const pausing = node.state === "paused" ? "Paused: " : "It will pause after its current exchange: ";
   const words = (text) => ({ kind: "words", text });
   setSentence(byId("own-why"), isRunning && node.why_paused.length ? [words(pausing), ...node.why_paused, words(".")] : []);

@@ -13,7 +13,9 @@ function route(peer) {
 
 // The texts of a row. They change less often than the peer's numbers.
 function texts(peer, hasPublic) {
-  const work = peer.role === "trainer" ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
+  const isTrainer = peer.role === "trainer" && peer.state !== "revoked";
+  const traffic = [peer.sent_bytes, peer.received_bytes].map((n) => [peer.state === "revoked" ? UNKNOWN : bytes(n)]);
+  const work = isTrainer ? [whole(peer.round), speed(peer.tokens_per_s)] : [UNKNOWN, UNKNOWN];
   const losses = [[peer.train_loss, peer.train_loss_age_s], [peer.heldout_loss, peer.heldout_age_s]].map(([value, s]) => [loss(value), age(value, s)]);
   return {
     name: peerName(peer),
@@ -21,11 +23,11 @@ function texts(peer, hasPublic) {
     about: peer.peer,
     state: peer.state,
     label: { silent: `silent for ${duration(peer.age_s)}`, leaving: "left" }[peer.state] ?? peer.state,
-    standing: hasPublic && peer.role === "trainer" ? peer.standing : null,
+    standing: hasPublic && isTrainer ? peer.standing : null,
     standingText: standingLabel(peer.standing, peer.state),
     stages: peer.stages.length ? numbered("stage", ranges(peer.stages)) : "",
     why: peer.why,
-    numbers: [...work.map((text) => [text]), ...losses, [bytes(peer.sent_bytes)], [bytes(peer.received_bytes)], [peer.version || UNKNOWN]],
+    numbers: [...work.map((text) => [text]), ...losses, ...traffic, [peer.version || UNKNOWN]],
   };
 }
 

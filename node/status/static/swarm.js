@@ -101,7 +101,7 @@ export function drawSwarm(newStatus) {
   status = newStatus;
   const width = picture.clientWidth;
   // Sorted by id, so that a peer keeps its place when speeds change.
-  const peers = status.peers.filter((peer) => peer.role === "trainer" && peer.state !== "leaving")
+  const peers = status.peers.filter((peer) => peer.role === "trainer" && !["leaving", "revoked"].includes(peer.state))
     .sort((a, b) => (a.peer < b.peer ? -1 : 1));
   const isCrowded = peers.length > MAX_RING;
   const height = peers.length <= 2 ? 150 : isCrowded ? 320 : 250;

@@ -149,6 +149,29 @@ async def test_a_revoked_invitation_is_refused_with_the_reason(tmp_path: Path, r
         assert len(scene.home.runs()) == has_joined
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize("what", ["invitation", "peer"])
+@virtual
+async def test_a_revocation_holds_in_an_open_run_and_while_no_node_answers(
+    tmp_path: Path, run: Run, what: str, is_open: bool
+) -> None:
+    public = ticket("open", kind="public", run=run[0].manifest.run_id) if is_open else None
+    async with joining(tmp_path) as scene:
+        link = link_to(run[0], scene.at_organiser)
+        scene.serve(scene.organiser, run[0])
+        await scene.join(link=link)
+        key = ticket().invitation.key if what == "invitation" else scene.own.peer
+        scene.serve(scene.organiser, run[0], revoked=[key], open_ticket=public)
+        for _ in ("online", "offline"):
+            for given in (link, None):
+                with pytest.raises(UserError, match=f"^the organiser has (revoked the|excluded this) {what}; ask"):
+                    await scene.join(link=given)
+            scene.crash(scene.organiser)
+        if what == "invitation":
+            await scene.join(link=replace(link, ticket=ticket("new")))
+            assert scene.certificate == ticket("new").certify(scene.own.peer)
+
+
 @virtual
 async def test_an_expired_invitation_is_refused_with_the_reason(tmp_path: Path, run: Run) -> None:
     expired = Ticket.issue(ORGANISER, run=run[0].manifest.run_id, kind="trusted", expires_at_s=1)

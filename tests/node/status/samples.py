@@ -96,6 +96,7 @@ def status_of(
     run = run or manifest()
     facts = RunFacts(run)
     facts.control = replaced(control or facts.control, last_round=total_rounds)
+    facts.revoked = frozenset(facts.control.revoked)
     facts.times = RoundTimes(run.sync, facts.control.pace_changes)
     facts.ledger = ledger or facts.ledger
     if reputations is None:

@@ -9,7 +9,18 @@ from node.status.attendance import count_attendance
 from node.status.document import StatusDocument, display_name
 from node.status.next_step import RunPhase, Viewer, next_step, run_phase
 from node.status.sentences import Name, Sentence, parts_of
-from tests.node.status.samples import FINAL_MODEL, document_of, ending_document, peer_id, record, replaced
+from node.status.store import StatusStore
+from tests.node.status.samples import (
+    FINAL_MODEL,
+    NOW_S,
+    document_of,
+    ending_document,
+    peer_id,
+    record,
+    replaced,
+    revoking,
+    status_of,
+)
 
 HOLDER = record(1, ending="waiting", result=FINAL_MODEL, heldout_loss=2.5, heldout_round=8)
 NEW = document_of()
@@ -82,3 +93,10 @@ def test_a_name_is_one_part_whatever_it_contains(name: str) -> None:
 
 def test_a_terminal_finds_no_command_in_a_name() -> None:
     assert not has_command(display_name("`llm-node rollback`", peer_id(1)))
+
+
+def test_a_revoked_volunteer_is_not_promised_its_credit() -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(1), record(2)], now_s=NOW_S)
+        document = status_of(store, control=revoking(peer_id(1)))
+    assert next_step(document, "volunteer", peer=peer_id(1)).text.endswith("so its credit is removed.")

@@ -26,12 +26,15 @@ from node.status.document import (
 )
 from node.status.notices import NO_AUDITS, NONE_VERIFIED, UNVERIFIED_FACTOR
 from node.status.store import StatusStore
+from node.status.summary import swarm_status
 from protocol.deadlines import FORGET_AFTER_S, GONE_AFTER_S
 from protocol.run.amendments import RateChange
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest
+from protocol.run.membership import Membership
 from protocol.run.records import MAX_ROUND, BootstrapRecord, PauseReason, PeerRecord
 from protocol.run.round_times import PaceChange
+from protocol.run.run_facts import RunFacts
 from protocol.run.sizes import exchange_plan
 from tests.node.status.samples import (
     NOW_S,
@@ -51,7 +54,7 @@ from tests.node.status.samples import (
     status_of,
     texts,
 )
-from tests.protocol.samples import as_role, in_stages, ticket
+from tests.protocol.samples import as_role, identity, in_stages, ticket
 
 LONG_AGO_S = 1e6
 LATE_ROUND = UNVERIFIED_FACTOR * exchange_plan(manifest()).num_slices
@@ -195,6 +198,13 @@ def test_an_exchange_reported_by_both_partners_is_listed_once() -> None:
     ]
 
 
+@pytest.mark.parametrize("worse", ["clipped", "refused", "timeout", "lost"])
+def test_an_exchange_with_two_outcomes_is_listed_once_with_the_worse_one(worse: str) -> None:
+    reports = [record(1, recent=[note(7, 2, worse)]), record(2, recent=[note(7, 1)])]
+    for records in (reports, reports[::-1]):
+        assert [(e.name, e.outcome) for e in document_of(*records).exchanges] == [("peer-1", worse)]
+
+
 @pytest.mark.slow
 def test_the_document_of_a_huge_swarm_stays_below_the_size_limit() -> None:
     worst = "\U0001f980" * 32
@@ -234,7 +244,39 @@ def test_a_revoked_peer_is_not_reported_as_silent() -> None:
         later_s = NOW_S + 2 * GONE_AFTER_S
         assert status_of(store, now_s=later_s).warnings
         document = status_of(store, now_s=later_s, control=revoking(peer_id(1)))
-    assert (document.peers, document.warnings) == ([], [])
+    assert [(peer.name, peer.state, peer.tokens) for peer in document.peers] == [("peer-1", "revoked", 0)]
+    assert document.warnings == []
+
+
+def test_a_revoked_node_calls_no_other_node_silent() -> None:
+    facts = RunFacts.of_stored(manifest(), revoking(peer_id(1)))
+    reputations = Reputations(
+        Membership(facts, unix_time=lambda: NOW_S), identity=identity(1), is_trusted=True, unix_time=lambda: NOW_S
+    )
+    with StatusStore(":memory:") as store:
+        store.observe([record(1), record(2)], now_s=NOW_S)
+        later_s = NOW_S + 2 * GONE_AFTER_S
+        document = swarm_status(store, facts, reputations=reputations, curve=Curve(), now_s=later_s, viewer=peer_id(1))
+    assert ([peer.state for peer in document.peers], document.warnings) == (["revoked"], [])
+
+
+def test_a_revoked_invitation_stays_listed_long_after_its_peers_have_left() -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(number) for number in range(1, 13)], now_s=NOW_S)
+        later_s = NOW_S + 2 * FORGET_AFTER_S
+        store.observe([], now_s=later_s)
+        for key, expected in {record(1).invitation: (True, 12), peer_id(12): (False, 1)}.items():
+            document = status_of(store, now_s=later_s, control=revoking(key))
+            assert [(row.is_revoked, row.num_revoked_peers) for row in document.invitations] == [expected]
+            assert document.peers == []
+
+
+@pytest.mark.parametrize(("pause", "reason"), [("owner", None), ("standby", None), ("quota", "quota")])
+def test_a_peer_that_has_left_keeps_the_reason_of_its_pause_only_if_it_left_for_it(
+    pause: str, reason: str | None
+) -> None:
+    (peer,) = document_of(record(1, state="leaving", pause_reason=pause)).peers
+    assert (peer.reason, bool(peer.why)) == (reason, reason is not None)
 
 
 def test_the_training_loss_is_the_median_of_credible_ones() -> None:

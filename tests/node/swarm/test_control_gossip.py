@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from protocol.deadlines import GONE_AFTER_S
+from node.swarm.swarm_node import REPORT_AFTER_S
 from protocol.identity import PeerId
 from protocol.simulated.dht import MemoryDht
 from tests.bootstrap.stories import error_of, key_of, seen_by, story, swarm_of
@@ -33,5 +33,9 @@ async def test_revoked_peers_that_see_only_each_other_learn_why(
         await eventually(lambda: seen_by(swarm, "x") and seen_by(swarm, "y"))
         monkeypatch.setattr(swarm.network, "nearest", nearest)
         swarm.controls().revoke("neighbours")
-        async with asyncio.timeout(GONE_AFTER_S + 25.0):
+        async with asyncio.timeout(REPORT_AFTER_S + 10.0):
             assert all("revoked" in line for line in await asyncio.gather(*errors))
+        assert not swarm.events("x", "alone") + swarm.events("x", "swarm_unreachable")
+    async with asyncio.timeout(10.0):  # now no other node is online
+        assert "revoked" in await error_of(swarm, "x", invited=invited)
+    assert len(swarm.events("x", "training")) == 1
