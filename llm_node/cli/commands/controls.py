@@ -159,6 +159,8 @@ def revoke(
         done = f"Excluded peer …{found[-8:]}. Its owner can come back with a new key, unless you also revoke the invitation."
     else:
         done = f"Revoked invitation {found.name or '…' + found.key[-8:]} and all its peers."
+    if controls.file.read().admits_strangers:
+        done += " The run is open, so anyone can still join with fewer rights, until `llm-node revoke open`."
     say(
         done,
         propagation_note(home) + " If they have harmed the model, see `llm-node checkpoints` and `llm-node rollback`.",

@@ -162,11 +162,12 @@ async def test_a_revocation_holds_in_an_open_run_and_while_no_node_answers(
         await scene.join(link=link)
         key = ticket().invitation.key if what == "invitation" else scene.own.peer
         scene.serve(scene.organiser, run[0], revoked=[key], open_ticket=public)
-        for _ in ("online", "offline"):
+        for is_online in (True, False):
+            if not is_online:
+                scene.crash(scene.organiser)
             for given in (link, None):
                 with pytest.raises(UserError, match=f"^the organiser has (revoked the|excluded this) {what}; ask"):
                     await scene.join(link=given)
-            scene.crash(scene.organiser)
         if what == "invitation":
             await scene.join(link=replace(link, ticket=ticket("new")))
             assert scene.certificate == ticket("new").certify(scene.own.peer)
