@@ -250,8 +250,9 @@ class SwarmStatus(Message):
     """Whether most trusted peers say so. The losses are then their medians, however high."""
     exchanges_ok: Count
     exchanges_failed: Count
-    """Sums over the peers. Both partners count an average, so the page and `status` show half of `exchanges_ok`. A failure
-    may be counted by one partner or by both."""
+    """Sums over the peers. Both partners count an average, and a failure may be counted by one or by both."""
+    exchanges_averaged: Count = 0
+    """The exchanges with an average, each counted once."""
     sent_bytes: Count
     received_bytes: Count
 

@@ -240,6 +240,7 @@ class _DocumentBuilder:
         round_left_s = None if ending else self._round_left_s()
         run_left_s = None if ending else self._run_left_s(round_left_s)
         losses = self._losses_of_diverged(diverged) if diverged else self._losses()
+        totals = self._credit.totals()
         return SwarmStatus(
             peers=len(self._present),
             training=sum(peer.state == "training" for peer in self._present),
@@ -253,11 +254,16 @@ class _DocumentBuilder:
             done_fraction=progress.done_fraction(self._facts),
             epochs=progress.epochs(self._facts),
             tokens_per_s=self._tokens_per_s(),
-            **dict(self._credit.totals()),
+            **dict(totals),
+            exchanges_averaged=self._num_averaged(totals.exchanges_ok),
             **losses._asdict(),
             gradient_norm=self._gradient_norm(),
             has_diverged=bool(diverged),
         )
+
+    def _num_averaged(self, num_reported: int) -> int:
+        """Half of the reports. One machine may have more, because the reports of its revoked partners are removed."""
+        return max([(num_reported + 1) // 2, *(machine.record.exchanges_ok for machine in self._machines.values())])
 
     def _attendance(self) -> Attendance | None:
         if not self._facts.awaits_peers:

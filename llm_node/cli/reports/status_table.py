@@ -87,7 +87,6 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
         heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round}{age})"
     activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
     activity += [f"waiting for {', '.join(swarm.awaited_sites)}"] * bool(swarm.awaited_sites)
-    num_averaged = (swarm.exchanges_ok + 1) // 2  # both partners count it
     is_unverified = swarm.claimed_tokens > swarm.tokens
     parts = [
         *([heldout] if run.has_loss else []),
@@ -95,7 +94,7 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
         *([] if swarm.epochs is None else [epochs_done_text(swarm.epochs, run.epochs)]),
         *(["training is over"] if swarm.ending else activity),
         f"{count(swarm.tokens)} {run.unit}" + f" ({count(swarm.claimed_tokens)} claimed)" * is_unverified,
-        f"exchanges: {count(num_averaged)} averaged, {count(swarm.exchanges_failed)} reported as failed",
+        f"exchanges: {count(swarm.exchanges_averaged)} averaged, {count(swarm.exchanges_failed)} reported as failed",
     ]
     return Text(" · ".join(parts))
 

@@ -30,7 +30,7 @@ export function drawLogs({ run, swarm, stages, exchanges, curve, generated_at_s:
   byId("exchanges-empty").hidden = exchanges.length > 0;
   byId("marks-empty").hidden = marks.length > 0;
   setTexts({
-    "exchanges-note": `${count(Math.ceil(swarm.exchanges_ok / 2))} averaged, ${count(swarm.exchanges_failed)} reported as failed`, // both partners count an average
+    "exchanges-note": `${count(swarm.exchanges_averaged)} averaged, ${count(swarm.exchanges_failed)} reported as failed`,
     "exchanges-empty": whyNoExchange(run, swarm, stages),
   });
 }

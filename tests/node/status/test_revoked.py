@@ -112,8 +112,7 @@ async def check_organisers_page(page: Page, told: Story) -> None:
         await page.goto(url)
         await expect(page.locator("#contributors li", has_text="friend")).to_contain_text("unnamed invitation")
         await expect(page.locator("#contributors li", has_text="anna")).to_contain_text("invitation “neighbours”")
-        num_listed = sum(exchange.outcome in ("averaged", "clipped") for exchange in shown.organiser.exchanges)
-        await expect(page.locator("#exchanges-note")).to_contain_text(re.compile(f"^{num_listed} averaged"))
+        await check_exchanges(page, shown.organiser)
         shown = told.revoked
         row = page.locator("#peers tr", has_text="anna")
         await expect(row.locator(".pill")).to_have_text("revoked")
@@ -123,7 +122,13 @@ async def check_organisers_page(page: Page, told: Story) -> None:
         await expect(page.locator("#contributors .name")).to_have_text(["friend"])
         await expect(page.locator("#swarm .dot")).to_have_count(1)
         await expect(page.locator("#warnings")).to_be_hidden()
+        await check_exchanges(page, shown.organiser)
         await check_fit(page, "revoked-organiser")
+
+
+async def check_exchanges(page: Page, document: StatusDocument) -> None:
+    num_listed = sum(exchange.outcome in ("averaged", "clipped") for exchange in document.exchanges)
+    await expect(page.locator("#exchanges-note")).to_have_text(re.compile(f"^{num_listed} averaged"))
 
 
 def with_home(command: str) -> str:

@@ -78,7 +78,7 @@ def test_totals_count_trainers_as_peers_and_the_traffic_of_all_nodes() -> None:
     assert swarm.tokens_per_s == 500.0, "a peer that is still joining does not count"
     assert swarm.tokens == 200_000
     assert swarm.sent_bytes == 6_000_000
-    assert (swarm.exchanges_ok, swarm.exchanges_failed) == (14, 2)
+    assert (swarm.exchanges_ok, swarm.exchanges_averaged, swarm.exchanges_failed) == (14, 7, 2)
     assert [peer.state for peer in document.peers] == ["training", "joining", "serving"]
 
 
