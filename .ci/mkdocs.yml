@@ -37,6 +37,7 @@ nav:
       - docs/guides/export.md
       - docs/guides/ollama.md
       - docs/guides/volunteering.md
+      - docs/guides/public-peers.md
       - docs/guides/hardware.md
       - docs/guides/always-on.md
       - docs/guides/clusters.md
@@ -52,6 +53,7 @@ nav:
       - docs/reference/settings.md
       - docs/reference/variables.md
       - docs/reference/api.md
+      - docs/reference/reading-data.md
       - docs/reference/home.md
       - docs/reference/plan-files.md
       - docs/reference/benchmarks.md

@@ -5,6 +5,7 @@ second part. So the import is tested with the real Ollama, and the requests are 
 """
 
 import json
+import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from copy import deepcopy
@@ -138,6 +139,19 @@ def test_prompts_are_those_of_training(preset: TrainedModel, tmp_path: Path, nam
                 if expected := template.render(messages, tools=tools or None, is_prompt=True):
                     found = request("/apply-template", messages=[*map(for_llama_cpp, messages)], tools=tools)
                     assert found == {"prompt": expected}
+
+
+@needs_llama_cpp
+def test_a_file_from_llama_quantize_answers_at_the_openai_endpoint_with_the_prompt_of_training(
+    preset: TrainedModel, tmp_path: Path
+) -> None:
+    """docs/guides/ollama.md gives these steps."""
+    export(preset, COMMON_CHAT_ML, tmp_path)
+    subprocess.run(["llama-quantize", "model.gguf", "q4.gguf", "q4_k_m"], cwd=tmp_path, capture_output=True, check=True)
+    with closing(ChatTemplate(COMMON_CHAT_ML)) as template, llama_server(tmp_path / "q4.gguf") as request:
+        assert request("/apply-template", messages=[USER]) == {"prompt": template.prompt([USER])}
+        answer = request("/v1/chat/completions", messages=[USER], temperature=0, max_tokens=1)
+    assert answer["usage"]["completion_tokens"] == 1
 
 
 @needs_ollama
