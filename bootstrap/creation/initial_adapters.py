@@ -12,8 +12,8 @@ from model.architectures.wrapped.safe_settings import allowed_settings
 from model.data.tokenizer import Tokenizer
 from model.formats.base_files import base_digest
 from model.formats.huggingface import optional_json, read_json
-from model.formats.model_folder import ADAPTER_SETTINGS, check_links
-from model.formats.peft_adapters import ADAPTER_WEIGHTS, AdapterFolder
+from model.formats.model_folder import ADAPTER_SETTINGS, ADAPTER_WEIGHTS, check_links
+from model.formats.peft_adapters import AdapterFolder
 from model.formats.weights import encode_chunks
 from model.formats.wrapped_export import published_layers
 from model.training.initial_model import unplaced_initial_model
@@ -54,9 +54,17 @@ def on_base_of(adapters: AdapterFolder, request: RunRequest) -> RunRequest:
         )
     if base.bits and request.base_bits not in (None, base.bits):
         raise UserError(f"the adapters in {adapters.path} need their base in {base.bits} bits; leave out --base-bits")
+    return replace(
+        request, model=base_name(adapters), base_bits=request.base_bits or base.bits or None, overrides=overrides
+    )
+
+
+def base_name(adapters: AdapterFolder) -> str:
+    """The folder of their base, or its name on the Hub. Raises UserError if it is neither."""
+    base = adapters.base
     if not os.path.isdir(base.name) and not re.fullmatch(HUB_NAME, base.name):
         raise UserError(f"the base of {adapters.path}, {escaped(base.name)}, is not there; {_name_the_base(adapters)}")
-    return replace(request, model=base.name, base_bits=request.base_bits or base.bits or None, overrides=overrides)
+    return base.name
 
 
 def check_base(adapters: AdapterFolder, draft: Manifest) -> list[str]:

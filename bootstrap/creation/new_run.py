@@ -131,7 +131,7 @@ def make_run(
     folder = None
     try:
         if request.model not in PRESETS:
-            folder = _model_folder(request.model, with_weights=False)
+            folder = model_folder(request.model, with_weights=False)
         config = PRESETS[request.model] if folder is None else _pretrained_spec(folder)
         weights = None if request.from_scratch else folder
         draft = _draft(request, config, weights=weights)
@@ -171,7 +171,7 @@ def make_run(
         if check_draft:
             check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
-            weights = _model_folder(request.model, with_weights=True)
+            weights = model_folder(request.model, with_weights=True)
             base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
             blobs, dtype = base.store()
             draft = _with_pretrained(_with_files(draft, blobs, store), dtype=dtype)
@@ -242,7 +242,7 @@ def planned_run(
     request = RunRequest(
         name=name, organiser=organiser, model=model, base_bits=base_bits, data=["stdlib"], overrides=overrides
     )
-    folder = None if model in PRESETS else _model_folder(model, with_weights=False)
+    folder = None if model in PRESETS else model_folder(model, with_weights=False)
     try:
         config = PRESETS[model] if folder is None else _pretrained_spec(folder)
         draft = _draft(request, config, weights=None if from_scratch else folder)
@@ -409,7 +409,7 @@ def _stored_head(draft: Manifest, store: BlobStore) -> Tensor | None:
     return find_head(stored_tensors(store, draft.initial_state.files[1 if draft.transformers else 0]))
 
 
-def _model_folder(name: str, *, with_weights: bool) -> Path:
+def model_folder(name: str, *, with_weights: bool) -> Path:
     """The folder of a pretrained model, whose small files are downloaded if `name` is no folder."""
     if os.path.isdir(name):  # `Path(name).is_dir()` would take an empty name for the current folder
         check_folder(Path(name), with_weights=with_weights)

@@ -13,6 +13,7 @@ from llm_node.results.evaluation import (
     MAX_CHARS_PER_TOKEN,
     USUAL_CHARS_PER_TOKEN,
     Comparison,
+    DocumentSample,
     compare,
     encode_sample,
     evaluation_set,
@@ -26,13 +27,22 @@ from llm_node.results.evaluation import (
 from llm_node.results.exact_match import score_answers
 from llm_node.results.forgetting import ask_general_questions
 from llm_node.results.predictions_file import write_predictions
-from llm_node.results.run_comparison import compare_on_heldout, compare_on_sample, share_heldout_set
+from llm_node.results.run_comparison import (
+    PairedResults,
+    compare_on_heldout,
+    general_score,
+    like_first_run,
+    result_on_sample,
+    share_heldout_set,
+)
+from llm_node.results.score_notes import note_results
 from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
 from node.storage.home import blobs_of
+from protocol.errors import UserError
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -67,6 +77,11 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         write_predictions(request.predictions, scored)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
     general = ask_general_questions(start, trained)
+    note_results(
+        trained,
+        [(result.name, result.trained.mean, result.score) for result in (total, *others)],
+        general=general and general.num_correct,
+    )
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
     if request.as_json:
         say_json(document)
@@ -88,43 +103,67 @@ def _measure_source(
     num_chars = MAX_CHARS_PER_TOKEN * request.max_tokens
     documents = sample_documents(trained, source, report, reading=request.reading, num_chars=num_chars)
     sample = encode_sample(trained, documents, report, max_tokens=request.max_tokens)
-    _print_report(source, report)
+    _print_report(source.name, report)
     (losses,) = compare(start, trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
     score = score_answers(with_room_for(trained, sample), sample.questions, writes_all=request.writes_all)
     return replace(losses, sample=sample, score=score)
 
 
-def compare_runs(runs: Sequence[TrainedModel], request: EvaluationRequest) -> None:
-    """Compare the models of several runs. The sample of a source is counted in characters, so it does not depend on a tokenizer."""
-    is_shared = share_heldout_set(runs, has_other_data=bool(request.sources))
-    compared = []
-    for source in request.sources:
-        report = ReadReport()
-        num_chars = USUAL_CHARS_PER_TOKEN * request.max_tokens
-        sample = sample_documents(runs[0], source, report, reading=request.reading, num_chars=num_chars)
-        compared.append(compare_on_sample(runs, sample, report, writes_all=request.writes_all))
-        _print_report(source, report)
-        if len(sample.documents) < sample.num_read:
-            counts = f"{len(sample.documents):,} of {sample.num_read:,} records or passages"
-            sys.stderr.write(f"{source.name}: a random sample of {counts}; see --max-tokens.\n")
-    if is_shared:
-        compared.insert(0, compare_on_heldout(runs, writes_all=request.writes_all))
+def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -> None:
+    """Score one or more models on the same data, and on the general questions."""
+    is_shared = share_heldout_set(models, has_other_data=bool(request.sources))
+    models = like_first_run(models)
+    compared = [_compare_on_source(models, source, request) for source in request.sources]
+    heldout = compare_on_heldout(models, writes_all=request.writes_all) if is_shared else None
+    compared = [heldout, *compared] if heldout else compared
+    general = [*map(general_score, models)]
+    if not compared and not any(general):
+        raise UserError("there is nothing to score these models on; name test data with --data")
+    for number, (model, answers) in enumerate(zip(models, general, strict=True)):
+        results = [(pair.name, pair.results[number]) for pair in compared]
+        measured = [(name, loss.total.mean, score) for name, (loss, score) in results]
+        note_results(model, measured, general=answers and answers.num_correct)
     if request.predictions:
         scored = (
-            (run.manifest.run_id, pair.name, result.score)
+            (model.id, pair.name, result.score)
             for pair in compared
-            for run, result in zip(runs, pair.results, strict=True)
+            for model, result in zip(models, pair.results, strict=True)
         )
         write_predictions(request.predictions, scored)
     if request.as_json:
-        say_json(comparison_document(runs, compared))
-    else:
-        print_comparison(runs, compared)
-        for run in runs:
-            if is_shared and run.lineage.doubt:
-                say(f"warning: Held-out scores of {run.manifest.name} may be too good: {run.lineage.reason}.")
+        say_json(comparison_document(models, compared, general=general))
+        return
+    print_comparison(models, compared, general=general)
+    for model in models if heldout else ():
+        if model.source:
+            say(f"warning: Held-out scores of {model.name} are too good if it was trained on that data.")
+        elif model.lineage.doubt:
+            say(f"warning: Held-out scores of {model.name} may be too good: {model.lineage.reason}.")
 
 
-def _print_report(source: Source, report: ReadReport) -> None:
-    sys.stderr.writelines(f"{source.name}: {line}\n" for line in report.lines()[1:])
-    sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(source.name))
+def _compare_on_source(models: Sequence[TrainedModel], source: Source, request: EvaluationRequest) -> PairedResults:
+    """The sample is counted in characters, so it does not depend on a tokenizer.
+
+    Each run reads it by its own rules, because an older one may have learnt other answers, such as the indices of classes.
+    """
+    num_chars = USUAL_CHARS_PER_TOKEN * request.max_tokens
+    samples: dict[int, DocumentSample] = {}
+    results = []
+    for model in models:
+        report = ReadReport()
+        if (version := model.manifest.data.reading_version) not in samples:
+            samples[version] = sample_documents(model, source, report, reading=request.reading, num_chars=num_chars)
+        results.append(result_on_sample(model, samples[version], report, writes_all=request.writes_all))
+        _print_report(source.name if model is models[0] else f"{source.name} for {model.name}", report)
+    sample, *others = samples.values()
+    if len(sample.documents) < sample.num_read:
+        counts = f"{len(sample.documents):,} of {sample.num_read:,} records or passages"
+        sys.stderr.write(f"{source.name}: a random sample of {counts}; see --max-tokens.\n")
+    if any(other.documents != sample.documents for other in others):
+        sys.stderr.write(f"{source.name}: an older run reads it by other rules, so do not compare the losses.\n")
+    return PairedResults(source.name, results)
+
+
+def _print_report(name: str, report: ReadReport) -> None:
+    sys.stderr.writelines(f"{name}: {line}\n" for line in report.lines()[1:])
+    sys.stderr.writelines(f"{line}\n" for line in report.losses.warnings(name))

@@ -1,5 +1,6 @@
 """A conversation with a trained model. The model's chat template turns the messages into its prompt."""
 
+import shlex
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -21,9 +22,8 @@ class Chat:
 
     def __init__(self, trained: TrainedModel, sampling: Sampling, *, system: str = "") -> None:
         if not trained.manifest.tokenizer.chat_template:
-            raise UserError(
-                f"{trained.manifest.name} was not trained on conversations; use `llm-node generate` to continue a text"
-            )
+            generate = shlex.join(["llm-node", "generate", *["--model", trained.source] * bool(trained.source)])
+            raise UserError(f"{trained.name} was not trained on conversations; use `{generate}` to continue a text")
         self._trained = trained
         self._generator = trained.generator()
         self._cache = PromptCache()

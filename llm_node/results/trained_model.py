@@ -78,6 +78,18 @@ class TrainedModel:
     """For a model that was read from an export, the chat template in its files."""
     exported_end_ids: frozenset[int] = frozenset()
     """For such a model, the tokens at which its generation settings stop."""
+    source: str = ""
+    """For a model without a run, its folder or its name on the Hub (pretrained_model.py)."""
+
+    @property
+    def name(self) -> str:
+        """What the user calls it."""
+        return self.source or self.manifest.name
+
+    @property
+    def id(self) -> str:
+        """The id of its run, or else its `source`."""
+        return self.source or self.manifest.run_id
 
     @property
     def end_ids(self) -> frozenset[int]:
@@ -205,7 +217,7 @@ class TrainedModel:
         wrong = [stage for stage in stages if not 0 < stage < num_stages]
         if wrong:
             possible = f"choose from 1 to {num_stages - 1}" if num_stages > 1 else "the model is not split into stages"
-            raise UserError(f"cannot skip stage {wrong[0]} of {self.manifest.name}; {possible}")
+            raise UserError(f"cannot skip stage {wrong[0]} of {self.name}; {possible}")
         if not isinstance(self.model, Transformer):
             return
         parts = self.model.config.stage_layers(num_stages)

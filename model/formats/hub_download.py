@@ -18,7 +18,14 @@ from pathlib import Path
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES
 from model.data.reading.retries import DownloadRetries, requested_wait_s
 from model.formats.huggingface import weight_files
-from model.formats.model_folder import SMALL_FILES, check_cached, check_file_names, small_files
+from model.formats.model_folder import (
+    ADAPTER_SETTINGS,
+    ADAPTER_WEIGHTS,
+    SMALL_FILES,
+    check_cached,
+    check_file_names,
+    small_files,
+)
 from model.formats.pretrained_files import CHAT_TEMPLATE_FILE, TEMPLATES_FOLDER, VOCABULARY_FILES
 from model.formats.pretrained_tensors import SourceFile
 from protocol.deadlines import PING_S
@@ -87,6 +94,31 @@ def download_small_files(name: str, *, needs_weights: bool = True) -> Path:
         raise _failure(name, error, missing=missing) from None
     check_cached(small_files(folder))
     check_file_names(names or os.listdir(folder), model=name, folder=folder, with_weights=needs_weights and bool(names))
+    return folder
+
+
+def download_adapters(name: str) -> Path | None:
+    """The folder with the adapters of this name and their small files; None unless the Hub or its cache has adapters.
+
+    Raises:
+        DataError: the download failed.
+        UserError: a file in the cache is damaged.
+    """
+    from huggingface_hub import hf_hub_download, try_to_load_from_cache
+
+    with _without_progress_bars():
+        try:
+            folder = Path(hf_hub_download(name, ADAPTER_SETTINGS)).parent
+        except Exception:  # errors of the HTTP library; the caller has a better one for a missing model
+            return None
+        for file in (ADAPTER_WEIGHTS, *SMALL_FILES):
+            try:
+                if try_to_load_from_cache(name, file, revision=folder.name) is None:  # it also knows missing files
+                    hf_hub_download(name, file, revision=folder.name)
+            except Exception as error:
+                if not _is_refusal(error):
+                    raise _failure(name, error, missing=file) from None
+    check_cached([*small_files(folder), folder / ADAPTER_WEIGHTS])
     return folder
 
 

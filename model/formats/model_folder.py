@@ -17,6 +17,7 @@ from protocol.errors import DataError, UserError
 from protocol.helpers.safe_text import printable
 
 ADAPTER_SETTINGS = "adapter_config.json"
+ADAPTER_WEIGHTS = "adapter_model.safetensors"
 SMALL_FILES = *FILE_NAMES, CARD_FILE, ADAPTER_SETTINGS, WEIGHT_INDEX
 _LFS_POINTER = b"version https://git-lfs."
 

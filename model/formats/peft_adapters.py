@@ -19,7 +19,7 @@ from model.architectures.layers.token_rows import TokenRows
 from model.architectures.lora import AdaptedLinear
 from model.formats.huggingface import read_json
 from model.formats.merged_weights import MergedWeight, write_safetensors
-from model.formats.model_folder import ADAPTER_SETTINGS
+from model.formats.model_folder import ADAPTER_SETTINGS, ADAPTER_WEIGHTS
 from model.formats.pretrained_files import json_file
 from model.formats.weights import decode_metadata, decode_tensors
 from model.hardware.mapped_memory import map_file
@@ -27,7 +27,6 @@ from protocol.errors import CheckpointError, DataError
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Dtype
 
-ADAPTER_WEIGHTS = "adapter_model.safetensors"
 _PREFIX = "base_model.model."
 _ROWS = ".token_adapter.trainable_tokens_delta"
 """In spite of its name, this tensor has the whole rows."""

@@ -55,6 +55,7 @@ class RunFile:
     FORMAT = "format"  # the stored format after a migration; without this file, the manifest's format holds
     ORIGIN = "origin.json"  # the options with which `train` or `Host` has made the run
     EXPORTS = "exports.json"  # where the model was exported
+    SCORES = "scores.json"  # the scores that `train` and `evaluate` have measured
     PRIVATE = "private"  # the organiser's private held-out set and notes
     PEER = "peer"  # the home of the peer inside `train` or `Host`, which needs a key of its own
     BLOBS = "blobs"  # data, base weights and snapshots, named by their hashes

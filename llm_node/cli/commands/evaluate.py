@@ -1,11 +1,11 @@
-"""`llm-node evaluate`: says whether the trained model is better than the one that the run started from."""
+"""`llm-node evaluate`: says whether the trained model is better than its initial model, or than other models."""
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
-from llm_node.cli.commands.trained_model import DeviceOption
+from llm_node.cli.commands.trained_model import DeviceOption, OtherModelOption
 from llm_node.cli.options import (
     AnswerColumnOption,
     HomeOption,
@@ -13,7 +13,6 @@ from llm_node.cli.options import (
     PromptColumnOption,
     RunOption,
     WhereOption,
-    chosen_run,
     folder_option,
 )
 from model.data.reading.options import ReadOptions
@@ -41,8 +40,9 @@ def evaluate(
         list[str] | None,
         typer.Option(
             "--compare",
-            metavar="RUN",
-            help="Compare with the trained model of the run with this name or id, instead of the initial model; may be repeated.",
+            metavar="MODEL",
+            help="Compare with this model instead of the initial one: the name or id of a run, or a folder or Hub name as for "
+            "--model; may be repeated.",
         ),
     ] = None,
     predictions: Annotated[
@@ -69,9 +69,10 @@ def evaluate(
     as_json: Annotated[bool, typer.Option("--json", help="Print the results as JSON.")] = False,
     device: DeviceOption = "auto",
     run: RunOption = None,
+    model: OtherModelOption = None,
     home: HomeOption = None,
 ) -> None:
-    """Compare the loss and the bits per byte of the trained and the initial model.
+    """Compare the loss and the bits per byte of the trained and the initial model, or score any other models.
 
     For conversations, this also scores the model's answers: JSON by value and by field, and labels by class.
     A fine-tuned chat model also gets ten general questions, which show what it has forgotten.
@@ -85,10 +86,12 @@ def evaluate(
     names = [name.strip() for name in ",".join(tasks or []).split(",") if name.strip()]
     if compare and names:
         raise UserError("--compare does not run --tasks; run them for each run with --run")
-    from llm_node.cli.evaluating import EvaluationRequest, compare_runs, evaluate_run
+    if model is not None and names:
+        raise UserError("--tasks is only for a run; give other models to lm-eval itself")
+    from llm_node.cli.choosing import chosen_model, compared_model
+    from llm_node.cli.evaluating import EvaluationRequest, compare_models, evaluate_run
     from llm_node.results.predictions_file import check_predictions_file
     from llm_node.results.tasks import HarnessTasks
-    from llm_node.results.trained_model import load_trained
     from model.data.reading.sources import parse_sources
     from node.storage.home import Home
 
@@ -105,8 +108,8 @@ def evaluate(
     )
     harness = HarnessTasks(names, limit=limit) if names else None
     place = Home.for_reading(home)
-    trained = load_trained(place, chosen_run(place, run), device=device)
-    if compare:
-        compare_runs([trained, *(load_trained(place, other, device=device) for other in compare)], request)
+    trained = chosen_model(place, run=run, model=model, device=device)
+    if compare or trained.source:
+        compare_models([trained, *(compared_model(place, other, device=device) for other in compare or ())], request)
     else:
         evaluate_run(trained, request, harness=harness)

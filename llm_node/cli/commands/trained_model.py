@@ -1,4 +1,4 @@
-"""`llm-node generate` and `llm-node chat`: let the trained model continue a text or answer messages."""
+"""`llm-node generate` and `llm-node chat`: let a model continue a text or answer messages."""
 
 import sys
 from collections.abc import Iterable, Iterator
@@ -8,7 +8,7 @@ from unicodedata import category
 
 import typer
 
-from llm_node.cli.options import HomeOption, RunOption, chosen_run
+from llm_node.cli.options import HomeOption, RunOption
 from llm_node.cli.output import say
 from protocol.errors import UserError
 
@@ -32,6 +32,14 @@ DeviceOption = Annotated[
         help="PyTorch device, such as cpu or cuda:1; auto takes a GPU if it has enough free memory, and else the CPU.",
     ),
 ]
+OtherModelOption = Annotated[
+    str | None,
+    typer.Option(
+        "--model",
+        metavar="MODEL",
+        help="Instead of a run, use this model or these LoRA adapters: a folder, or a name on the Hugging Face Hub.",
+    ),
+]
 SeedOption = Annotated[int, typer.Option("--seed", min=0, max=2**63 - 1, help="Seed of the random choices.")]
 
 
@@ -46,6 +54,7 @@ def stage_numbers(text: str) -> list[int]:
 def generate(
     prompt: Annotated[str, typer.Argument(help="Text to continue.")] = "",
     run: RunOption = None,
+    model: OtherModelOption = None,
     max_tokens: MaxTokensOption = 200,
     temperature: TemperatureOption = 0.8,
     top_p: TopPOption = 0.95,
@@ -61,16 +70,16 @@ def generate(
     device: DeviceOption = "auto",
     home: HomeOption = None,
 ) -> None:
-    """Continue a text with the model trained so far.
+    """Continue a text with the model trained so far, or with any other.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
-    from llm_node.results.trained_model import Sampling, load_trained
+    from llm_node.cli.choosing import chosen_model
+    from llm_node.results.trained_model import Sampling
     from node.storage.home import Home
 
     skipped = stage_numbers(skip_stages)
-    place = Home.for_reading(home)
-    trained = load_trained(place, chosen_run(place, run), device=device)
+    trained = chosen_model(Home.for_reading(home), run=run, model=model, device=device)
     trained.omit_stages(skipped)
     prompt = _valid(prompt)
     sys.stdout.write(prompt)
@@ -94,6 +103,7 @@ def chat(
         ),
     ] = "",
     run: RunOption = None,
+    model: OtherModelOption = None,
     max_tokens: MaxTokensOption = 512,
     temperature: TemperatureOption = 0.6,
     top_p: TopPOption = 0.95,
@@ -101,25 +111,26 @@ def chat(
     device: DeviceOption = "auto",
     home: HomeOption = None,
 ) -> None:
-    """Talk to the model trained so far, through its chat template. Ctrl-C stops an answer, and Ctrl-D ends the chat.
+    """Talk to the model trained so far, or to any other, through its chat template.
 
-    If the model reasons, that goes to stderr, and only its answer goes to stdout.
+    Ctrl-C stops an answer, and Ctrl-D ends the chat. If the model reasons, that goes to stderr, and only its answer goes to stdout.
 
     If the model is split into stages, use the --home folder of the bootstrap node: only that folder holds all stages.
     """
+    from llm_node.cli.choosing import chosen_model
     from llm_node.results.chat import Chat
-    from llm_node.results.trained_model import Sampling, load_trained
+    from llm_node.results.trained_model import Sampling
     from node.storage.home import Home
 
-    place = Home.for_reading(home)
-    trained = load_trained(place, chosen_run(place, run), device=device)
+    trained = chosen_model(Home.for_reading(home), run=run, model=model, device=device)
     sampling = Sampling(max_tokens=max_tokens, temperature=temperature, top_p=top_p, seed=seed)
     with closing(Chat(trained, sampling, system=_valid(system))) as conversation:
         if message or not sys.stdin.isatty():
             if message := message or sys.stdin.read().strip():
                 _print_reply(conversation.ask(_valid(message)))
             return
-        say(f"Run {trained.manifest.name} after round {trained.round}. Ctrl-C stops an answer, Ctrl-D ends the chat.")
+        who = trained.source or f"Run {trained.name} after round {trained.round}"
+        say(f"{who}. Ctrl-C stops an answer, Ctrl-D ends the chat.")
         for line in _typed_lines():
             try:
                 _print_reply(conversation.ask(_valid(line)))

@@ -143,5 +143,5 @@ def print_evaluation(document: Mapping[str, Any]) -> None:
 
 def plain_table(first: str, *others: str) -> Table:
     """A table with these columns, of which all but the first are aligned on the right."""
-    columns = [Column(name, justify="right") for name in others]
+    columns = [Column(name, justify="right", overflow="fold") for name in others]
     return Table(Column(first, overflow="fold"), *columns, box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)

@@ -5,8 +5,10 @@ import json
 import os
 import time
 from pathlib import Path
+from typing import Any
 
 from llm_node.cli.reports.length_report import describe_length
+from llm_node.results.stored_scores import StoredScore, read_scores
 from node.peer.stored_runs import StoredRun
 from node.storage.home import kept_manifest, last_start_s, read_list
 from node.storage.layout import RunFile, base_path_file
@@ -27,33 +29,71 @@ _SHOWN_ELSEWHERE = {"model", "data", "own_data", "heldout", "inner.lr", "inner.l
 
 def stored_run_lines(run: StoredRun, *, own: PeerId | None) -> list[str]:
     """A heading with the id, the name and the disk use, and indented lines with the details. `own` is the home's id."""
+    entry = stored_run_entry(run, own=own)
     heading = [
         f"{run.folder.name[:12]} {run.name}".strip(),
-        "yours" * (run.organiser is not None and run.is_organised_by(own)),
-        f"last start {duration(time.time() - last_start_s(run.folder))} ago",
-        f"{size(run.size_bytes())}, removing frees {size(run.freed_bytes())}",
+        "yours" * entry["is_own"],
+        f"last start {duration(time.time() - entry['last_start_s'])} ago",
+        f"{size(entry['size_bytes'])}, removing frees {size(entry['freed_bytes'])}",
     ]
-    return [printable(" · ".join(filter(None, heading))), *(f"  {printable(line)}" for line in _details(run))]
+    details = [entry["problem"]] if entry["problem"] else _detail_lines(entry)
+    return [printable(" · ".join(filter(None, heading))), *(f"  {printable(line)}" for line in details)]
 
 
-def _details(run: StoredRun) -> list[str]:
+def _detail_lines(entry: dict[str, Any]) -> list[str]:
+    return [
+        f"Model: {entry['model']}",
+        *([f"Data: {entry['data']}"] if entry["data"] else []),
+        f"Settings: {'; '.join(entry['settings'])}",
+        f"Result: {entry['result']}",
+        *(f"Score ({score['data']}): {_score_text(StoredScore(**score))}" for score in entry["scores"]),
+        *(f"Export: {path}" for path in entry["exports"]),
+    ]
+
+
+def _score_text(score: StoredScore) -> str:
+    parts = [f"{100 * score.right // score.asked} % correct ({score.right}/{score.asked})"] if score.asked else []
+    parts += [] if score.loss is None else [f"loss {score.loss:.3f}"]
+    return f"{', '.join(parts) or 'no finite loss'} after round {score.round:,}"
+
+
+def stored_run_entry(run: StoredRun, *, own: PeerId | None) -> dict[str, Any]:
+    """What `--json` prints for a run. If it cannot be opened, `problem` says why, and no further fields follow."""
+    return {
+        "id": run.folder.name,
+        "name": run.name,
+        "is_own": run.organiser is not None and run.is_organised_by(own),
+        "last_start_s": last_start_s(run.folder),
+        "size_bytes": run.size_bytes(),
+        "freed_bytes": run.freed_bytes(),
+        **_details(run),
+    }
+
+
+def _details(run: StoredRun) -> dict[str, Any]:
     if is_other_format(run.folder):
         command = f"`llm-node export FOLDER --run {run.folder.name[:12]}`"
-        return [f"It has format {run_format(run.folder)}, and cannot be opened; {command} says why"]
+        return {"problem": f"It has format {run_format(run.folder)}, and cannot be opened; {command} says why"}
     try:
         manifest = kept_manifest(run.folder).manifest
         control = ControlFile(run.folder, manifest).read()
         given = _given_options(run.folder)
     except (OSError, UserError) as error:
-        return [f"It cannot be opened: {error}"]
-    exports = [path for path in read_list(run.folder / RunFile.EXPORTS) if os.path.isdir(path)]
-    return [
-        f"Model: {_model(manifest, run.folder)}",
-        *([] if manifest.kind == "custom" else [f"Data: {_data(manifest, control)}"]),
-        f"Settings: {'; '.join([*_settings(manifest, control), *given])}",
-        f"Result: {_result(manifest, control, has_model=run.has_model())}",
-        *(f"Export: {path}" for path in exports),
-    ]
+        return {"problem": f"It cannot be opened: {error}"}
+    has_model = run.has_model()
+    approved = control.approved
+    return {
+        "problem": None,
+        "model": _model(manifest, run.folder),
+        "data": None if manifest.kind == "custom" else _data(manifest, control),
+        "settings": [*_settings(manifest, control), *given],
+        "result": _result(manifest, control, has_model=has_model),
+        "has_ended": control.has_ended,
+        "has_model": has_model,
+        "approved": approved and {"round": approved.round, "loss": approved.loss},
+        "scores": [score.model_dump() for score in read_scores(run.folder)],
+        "exports": [path for path in read_list(run.folder / RunFile.EXPORTS) if os.path.isdir(path)],
+    }
 
 
 def _model(manifest: Manifest, folder: Path) -> str:

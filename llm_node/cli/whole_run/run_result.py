@@ -7,6 +7,7 @@ from llm_node.cli.reports.answers import example_lines, forgetting_lines, score_
 from llm_node.results.evaluation import evaluation_set, mean_loss, starting_model
 from llm_node.results.export_check import ExportCheck
 from llm_node.results.final_answers import final_answers
+from llm_node.results.score_notes import note_results
 from llm_node.results.trained_model import TrainedModel
 from node.peer.little_change import little_change_warning
 from node.storage.home import blobs_of
@@ -35,6 +36,8 @@ def result_lines(check: ExportCheck, folder: Path, *, initial_loss: float | None
     before = mean_loss(start, check.batches) if before is None else before
     yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
     answers = final_answers(start, trained)
+    num_general = answers.general.num_correct if answers.general and answers.general.is_complete else None
+    note_results(trained, [(evaluation_set(trained), check.loss, answers.score)], general=num_general)
     if not answers.examples:
         yield "Example answers are left out, because the model writes too slowly here."
     for example in answers.examples:

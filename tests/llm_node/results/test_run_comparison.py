@@ -59,17 +59,54 @@ def test_two_runs_are_compared_on_the_same_questions(folder: Path, tmp_path: Pat
 
 
 @pytest.mark.slow
+def test_an_export_has_the_scores_of_its_run_which_runs_then_shows(
+    folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("llm_node.results.forgetting.MIN_PARAMETERS", 0)
+    monkeypatch.setattr("llm_node.results.forgetting.is_correct", lambda question, answer: "Fine" in answer)
+    monkeypatch.chdir(tmp_path)
+    home = f"--home={folder / 'home'}"
+    export_model(load_trained(Home.at(folder / "home"), "good"), tmp_path / "merged", ExportOptions())
+    (tmp_path / "bad").mkdir()  # the run of this name comes first
+    command = "evaluate", home, "--run=good", "--compare=merged", "--compare=bad"
+    document = json.loads(done(*command, "--json"))
+    run, merged, bad = document["data"][0]["results"]
+    assert merged["loss"] == pytest.approx(run["loss"], abs=1e-5)
+    assert merged["exact_match"] == run["exact_match"] != bad["exact_match"]
+    general = [model["general_questions"] for model in document["runs"]]
+    assert general[0] == general[1]
+    assert general[1]["right"] > general[2]["right"]
+    shown = " ".join(done(*command).split())
+    assert f"({general[2]['right']}/{general[2]['asked']})" in shown.partition("general questions")[2]
+    assert "scores of merged are too good if" in shown
+    (listed,) = [entry for entry in json.loads(done("runs", home, "--json"))["runs"] if entry["name"] == "good"]
+    scores = {score.pop("data"): score for score in listed["scores"]}
+    right, asked = run["exact_match"]["right"], run["exact_match"]["asked"]
+    assert scores["held-out"] == {"round": 1, "loss": run["loss"], "right": right, "asked": asked}
+    assert scores["general questions"].items() >= general[0].items()
+    assert f"% correct ({right}/{asked}), loss {run['loss']:.3f} after round 1" in done("runs", home)
+
+
+@pytest.mark.slow
+def test_another_model_gets_the_held_out_text_of_a_run_in_its_sequences(folder: Path, tmp_path: Path) -> None:
+    export_model(load_trained(Home.at(folder / "home"), "other"), tmp_path, ExportOptions())
+    command = "evaluate", f"--home={folder / 'home'}", f"--model={tmp_path}", "--compare=other", "--json"
+    merged, run = json.loads(done(*command))["data"][0]["results"]
+    assert merged["loss"] == pytest.approx(run["loss"], abs=1e-5)
+
+
+@pytest.mark.slow
 def test_every_run_after_a_repeated_option_is_compared(folder: Path) -> None:
     command: tuple[str, ...] = "evaluate", f"--home={folder / 'home'}", "--run=bad", "--compare=good"
     assert "do not hold out the same data" in refused(*command, "--compare=other")
-    assert "names one run twice" in refused(*command, "--compare=good")
+    assert "names one model twice" in refused(*command, "--compare=good")
     command += "--compare=other", f"--data={folder / 'chats.jsonl'}", "--max-tokens=100"
     document = json.loads(done(*command, "--json"))
     (data,) = document["data"]
     assert [run["run"] for run in document["runs"]] == ["bad", "good", "other"]
     right = [result["exact_match"]["right"] for result in data["results"]]
     assert [test["only_right"] for test in data["against"]] == [[0, right[1]], [0, right[2]]]
-    assert done(*command).count("Answers that only one run gets right") == 2
+    assert done(*command).count("Answers that only one model gets right") == 2
 
 
 @pytest.mark.slow

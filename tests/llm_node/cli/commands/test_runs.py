@@ -1,6 +1,7 @@
 """`llm-node runs` shows disk use, and removes a run without harming another one or losing a model by accident."""
 
 import errno
+import json
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -130,6 +131,9 @@ def test_if_the_latest_run_is_damaged_no_other_is_taken_in_its_place(history: Hi
     assert f"{history.folders['latest'].name}/manifest.bin is damaged" in refused("export", "out")
     assert load_run(history.home, "old")[1] == history.folders["old"]
     assert "It cannot be opened" in done("runs")
+    latest, old = json.loads(done("runs", "--json"))["runs"]
+    assert "It cannot be opened" in latest["problem"]
+    assert (old["id"], old["problem"], old["scores"]) == (history.folders["old"].name, None, [])
 
 
 def test_runs_of_one_name_show_how_they_differ(history: History, tmp_path: Path) -> None:
