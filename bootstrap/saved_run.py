@@ -1,48 +1,34 @@
-"""The rule by which `llm-node train` and `Host` continue a run, or begin a new one.
+"""Finds the run that `llm-node train` or `Host` continues, or begins a new one.
 
-1. A run with the same name, options and file contents continues. A file may be uploaded again, or moved.
-2. Otherwise, if the latest run of that name has training and has not ended, `if_changed` decides.
-3. Otherwise a new run begins, with an id of its own. No earlier run is changed.
+It looks for a run with the same name, options and file contents (creation/fingerprints.py), and otherwise takes the latest
+run of that name. So a file may be uploaded again, or moved. restarting/continuation.py decides what to do with that run.
 
-A script's code and data are unknown here. So its run continues only until it has ended, and the next start begins a new one.
-The names and shapes of its tensors count as an option. They are compared with those of the run's initial weights.
+The names and shapes of a script's tensors count as an option. They are compared with those of the run's initial weights.
 Preparing again and comparing the manifests would be simpler, but it can take hours, and a chat template may write the date.
 """
 
 import contextlib
-import functools
-import hashlib
 import itertools
-import json
-import os
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
 
-from blake3 import blake3
-
+from bootstrap.creation.fingerprints import hashed_options, listed_options, local_paths, stamp_of
 from bootstrap.creation.large_data import move_sources
 from bootstrap.creation.run_request import RunRequest
+from bootstrap.restarting.continuation import Change, Decision, IfChanged, SavedRun, decide
 from bootstrap.restarting.run_opening import open_run
-from model.data.reading.folders import iter_paths
-from model.data.reading.local import data_paths
-from model.data.reading.readers import format_suffix
-from model.data.reading.report import ReadReport
 from model.formats.weights import decode_tensors
 from node.storage.home import Home, keep_manifest, kept_manifest, manifest_fields
 from node.storage.layout import RunFile, checkpoint_files, job_file, peer_folder
-from node.storage.migrations import awaits_migration, is_other_format, request_hash
+from node.storage.migrations import awaits_migration, is_other_format, restore_options
 from node.storage.origin import RunOrigin, read_origin, write_origin
 from node.swarm.control_file import ControlFile
 from protocol.errors import CheckpointError, UserError
 from protocol.identity import Identity, RunId, hold_identity
 from protocol.run.manifest import Manifest
 from protocol.run.signed_manifest import SignedManifest
-from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER
 
-IfChanged = Literal["stop", "resume", "new"]
-"""What to do with an unfinished run if the options or the files have changed."""
 _CHOICE = {"train": "--if-changed {}", "host": 'Host(if_changed="{}")'}
 
 
@@ -51,19 +37,15 @@ class WantedRun:
     """What a command or a script asks for.
 
     Attributes:
-        older_hash: computes `RunOrigin.request_hash` for the same options.
         shapes: the `tensor_shapes` of a script's model.
     """
 
     name: str
     origin: RunOrigin
-    older_hash: Callable[[], str] = str
     shapes: Mapping[str, tuple[int, ...]] | None = None
 
     def is_same(self, saved: RunOrigin) -> bool:
         """Whether a run was prepared from these options and contents."""
-        if saved.request_hash:
-            return saved.request_hash == self.older_hash()
         return saved.options == self.origin.options
 
     def has_other_model(self, folder: Path) -> bool:
@@ -107,42 +89,54 @@ def continue_or_begin(
 
 
 def _find(home: Home, wanted: WantedRun, *, if_changed: IfChanged, say: Callable[[str], None]) -> Manifest | None:
+    """The run to continue; None if a new one begins."""
     if not (named := _runs_named(home, wanted)):
         return None
-    fitting = (f for f in reversed(named) if wanted.is_same(named[f]) and not wanted.has_other_model(f))
-    same = next(fitting, None)
-    folder = same or [*named][-1]
+    folder, change = _closest(named, wanted)
     manifest = _manifest_in(folder)
+    saved = SavedRun(
+        change=change,
+        is_script=wanted.origin.command == "host",
+        has_trained=has_trained(home, manifest),
+        has_ended=has_ended(home, manifest),
+    )
     run = f"run {manifest.name} ({manifest.run_id[:12]})"
-    is_over = has_ended(home, manifest)
-    if is_over and wanted.origin.command == "host" and if_changed != "resume":
-        say(f"The {run} has ended, so a new run begins at round 0. Its model stays in this home.")
-        return None
-    has_same_buffers = named[folder].options.get("buffers") == wanted.origin.options.get("buffers")
-    is_other_model = not same and has_same_buffers and wanted.has_other_model(folder)  # `buffers` adds tensors
-    if same or (if_changed == "resume" and not is_other_model):
-        if same:
-            _follow_files(home, manifest, saved=named[folder], origin=wanted.origin)
-        say(
-            f"Continuing the {run}{'' if same else ' without the changed options and files'}{_amended(folder, manifest)}"
-        )
-        return manifest
-    changed = f"the options or files have changed{_changes(named[folder], wanted.origin)}"
+    changed = _describe_change(change, saved=named[folder], origin=wanted.origin)
     choice = _CHOICE[wanted.origin.command].format
-    if is_other_model:
-        changed = "the names or shapes of the model's tensors have changed"
-        if if_changed != "new" and has_trained(home, manifest):
+    match decide(saved, if_changed):
+        case Decision.CONTINUE:
+            _follow_files(home, manifest, saved=named[folder], origin=wanted.origin)
+            say(f"Continuing the {run}{_amended(folder, manifest)}")
+            return manifest
+        case Decision.CONTINUE_WITHOUT_CHANGES:
+            say(f"Continuing the {run} without the changed options and files{_amended(folder, manifest)}")
+            return manifest
+        case Decision.BEGIN_AFTER_END:
+            say(f"The {run} has ended, so a new run begins at round 0. Its model stays in this home.")
+            return None
+        case Decision.BEGIN_AFTER_CHANGE:
+            say(f"A new run begins at round 0, because {changed}. The earlier {run} stays in this home.")
+            return None
+        case Decision.REFUSE_INPUTS:
+            raise UserError(
+                f"{changed} since the unfinished {run} began; use {choice('resume')} to go on with the old ones, which "
+                f"`llm-node amend --run {manifest.run_id[:12]}` can change, or {choice('new')} to train from the beginning"
+            )
+        case Decision.REFUSE_MODEL:
             raise UserError(
                 f"{changed} since the {run} began; restore the model to continue it, or use {choice('new')} to train "
                 "from the beginning"
             )
-    if if_changed == "stop" and has_trained(home, manifest) and not is_over:
-        raise UserError(
-            f"{changed} since the unfinished {run} began; use {choice('resume')} to go on with the old ones, which "
-            f"`llm-node amend --run {manifest.run_id[:12]}` can change, or {choice('new')} to train from the beginning"
-        )
-    say(f"A new run begins at round 0, because {changed}. The earlier {run} stays in this home.")
-    return None
+
+
+def _closest(named: Mapping[Path, RunOrigin], wanted: WantedRun) -> tuple[Path, Change]:
+    """The latest of these runs that is the wanted one, or else the latest of all."""
+    for folder, saved in reversed([*named.items()]):
+        if wanted.is_same(saved) and not wanted.has_other_model(folder):
+            return folder, "none"
+    folder, saved = [*named.items()][-1]
+    has_same_buffers = saved.options.get("buffers") == wanted.origin.options.get("buffers")  # `buffers` adds tensors
+    return folder, "model" if has_same_buffers and wanted.has_other_model(folder) else "inputs"
 
 
 def _runs_named(home: Home, wanted: WantedRun) -> dict[Path, RunOrigin]:
@@ -178,10 +172,12 @@ def _manifest_in(folder: Path) -> Manifest:
     return signed.manifest
 
 
-def _changes(saved: RunOrigin, origin: RunOrigin) -> str:
+def _describe_change(change: Change, *, saved: RunOrigin, origin: RunOrigin) -> str:
+    if change == "model":
+        return "the names or shapes of the model's tensors have changed"
     names = [name for name in saved.options | origin.options if saved.options.get(name) != origin.options.get(name)]
     short = [name.partition(".")[2] or name for name in names]
-    return "" if saved.request_hash else f" ({', '.join(short)})"
+    return "the options or files have changed" + ("" if saved.lacks_options else f" ({', '.join(short)})")
 
 
 def _amended(folder: Path, manifest: Manifest) -> str:
@@ -211,7 +207,6 @@ def _begin(home: Home, prepared: Manifest, origin: RunOrigin) -> Manifest:
     manifest = next(manifest for manifest in manifests if manifest.run_id not in taken)
     write_origin(home.run(manifest.run_id), origin)
     open_run(home, SignedManifest.sign(manifest, Identity.load(home.identity)), None, asks_peers=False)
-    home.private_folder(manifest)
     return manifest
 
 
@@ -225,26 +220,26 @@ def has_ended(home: Home, manifest: Manifest) -> bool:
     return ControlFile(home.run(manifest.run_id), manifest).read().has_ended
 
 
-# ---- the inputs of `train`
-
-
 def wanted_by_train(home: Home, request: RunRequest) -> WantedRun:
-    """This reads all files of the request, unless a run has seen them with the same paths, sizes and times."""
-    stamp = _digest(_given_options(request, lambda file, _: _stamp(file)))
-    options = next((saved.options for saved in _origins(home).values() if saved.stamp == stamp), None)
-    locations = filter(None, map(_local_part, [*request.data, request.heldout or ""]))
+    """This reads all files of the request, unless a run has seen them with the same paths, sizes and times.
+
+    Raises:
+        UserError: the migration of an older run with these options cannot be completed.
+    """
+    stamp = stamp_of(request)
+    origins = _origins(home)
+    seen = next((saved.options for saved in origins.values() if saved.stamp == stamp), None)
     origin = RunOrigin(
         command="train",
-        options=options or _given_options(request, _name_and_hash, summarise=lambda files: f"files-{_digest(files)}"),
+        options=seen or hashed_options(request),
         stamp=stamp,
-        paths=[os.path.abspath(os.path.expanduser(location)) for location in locations],
+        paths=local_paths(request),
         config=request.config,
     )
-    return WantedRun(
-        name=request.name,
-        origin=origin,
-        older_hash=lambda: request_hash(_given_options(request, _name_and_hash), organiser=request.organiser),
-    )
+    for folder, saved in origins.items():
+        if saved.lacks_options:
+            restore_options(folder, origin.options, listed=listed_options(request), organiser=request.organiser)
+    return WantedRun(name=request.name, origin=origin)
 
 
 def earlier_name(home: Home, request: RunRequest) -> str:
@@ -253,83 +248,3 @@ def earlier_name(home: Home, request: RunRequest) -> str:
     same = [folder for folder, saved in _origins(home).items() if wanted.is_same(saved)]
     names = [name for folder in same if (name := manifest_fields(folder).get("name"))]
     return request.name if request.name in names or not names else str(names[-1])
-
-
-def _given_options(
-    request: RunRequest,
-    describe_file: Callable[[Path, str], object],
-    *,
-    summarise: Callable[[list[object]], str] = json.dumps,
-) -> dict[str, Any]:
-    """The options that do not have their defaults, without the name.
-
-    Args:
-        describe_file: gets each file, and the part of its name that affects reading.
-        summarise: turns the descriptions of the files of one path into the text that replaces it.
-    """
-
-    def describe(argument: str, find: Callable[[Path, ReadReport], Iterator[Path]] = data_paths) -> str:
-        if not (location := _local_part(argument)):
-            return argument
-        path = Path(os.path.expanduser(location))
-        with contextlib.suppress(OSError):  # it is reported when the run is prepared
-            if path.is_dir():
-                files = [describe_file(file, str(file.relative_to(path))) for file in find(path, ReadReport())]
-            else:
-                files = [describe_file(path, format_suffix(path.name))]
-            return summarise(files) + argument.removeprefix(location)
-        return argument
-
-    described = replace(
-        request,
-        model=describe(request.model, iter_paths),
-        data=[*map(describe, request.data)],
-        own_data=request.own_data and describe(request.own_data),
-        heldout=request.heldout and describe(request.heldout),
-        config=None,
-    )
-    overrides = {"sync.outer_optimizer": DEFAULT_OUTER_OPTIMIZER}
-    plain = RunRequest(name=request.name, organiser=request.organiser, model="", data=[], overrides=overrides)
-    defaults = _flatten(asdict(replace(plain, must_end=request.must_end)))
-    return {name: value for name, value in _flatten(asdict(described)).items() if value != defaults.get(name)}
-
-
-def _flatten(fields: Mapping[str, Any]) -> dict[str, Any]:
-    """JSON values, in which the members of a group have dotted names, such as `length.epochs`."""
-    flat: dict[str, Any] = {}
-    for name, value in json.loads(json.dumps(fields)).items():
-        flat |= {f"{name}.{key}": item for key, item in value.items()} if isinstance(value, dict) else {name: value}
-    return flat
-
-
-def _digest(value: object) -> str:
-    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()
-
-
-def _name_and_hash(file: Path, name: str) -> tuple[str, str]:
-    return name, _content_hash(_stamp(file))
-
-
-def _local_part(argument: str) -> str:
-    """The file or folder in an argument, which may end with a split and a weight; empty if it names none."""
-    locations = (argument, argument.rpartition(":")[0], argument.rpartition(",split=")[0])
-    paths = {location: os.path.expanduser(location) for location in locations}
-    return next((location for location, path in paths.items() if os.path.isfile(path) or os.path.isdir(path)), "")
-
-
-def _stamp(file: Path) -> tuple[str, int, int]:
-    status = file.stat()
-    return os.path.abspath(file), status.st_size, status.st_mtime_ns
-
-
-@functools.cache
-def _content_hash(stamp: tuple[str, int, int]) -> str:
-    """Empty for a file that cannot be read, which is skipped in a folder."""
-    digest = blake3()
-    try:
-        with open(stamp[0], "rb") as file:
-            while chunk := file.read(1 << 20):
-                digest.update(chunk)
-    except OSError:
-        return ""
-    return digest.hexdigest()

@@ -36,7 +36,7 @@ class LaterParts:
     """Prepares one part after the other.
 
     Args:
-        private: the organiser's folder.
+        private: see `Home.private_folder`.
     """
 
     def __init__(self, node: SwarmNode, controls: Controls, *, private: Path) -> None:

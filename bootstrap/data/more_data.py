@@ -31,7 +31,7 @@ def prepare_more(
 
     Args:
         arguments: sources as for `init`, or NAME:WEIGHT for a dataset that the run has.
-        private: the organiser's folder.
+        private: see `Home.private_folder`.
 
     Raises:
         UserError: the run cannot get this data.

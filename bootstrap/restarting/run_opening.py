@@ -16,6 +16,7 @@ from node.storage.home import (
     kept_manifest,
 )
 from node.storage.layout import RunFile
+from node.storage.private_files import copy_private_files, release_private_files
 from node.swarm.control_file import ControlFile
 from protocol.blobs.store import BlobDamagedError, BlobStore
 from protocol.errors import UserError
@@ -104,9 +105,15 @@ def open_run(home: Home, signed: SignedManifest, source: ManifestSource, *, asks
     file = ControlFile(folder, manifest)
     if not file.read_signed():
         file.set_awaited(asks_peers or len(store.files(set(manifest.blobs))) < len(set(manifest.blobs)))
+    try:
+        copy_private_files(home.root, manifest)  # before the manifest, so that no command finds the run without them
+    except OSError as error:
+        raise UserError(f"cannot write {folder}: {error.strerror}; free some space or choose another --home") from None
     keep_manifest(folder, signed)
     if isinstance(source, Path):
         forget_draft(home, source, manifest)
+    with contextlib.suppress(OSError):  # the next start tries again
+        release_private_files(home.root, manifest)
     return folder
 
 

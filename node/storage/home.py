@@ -19,7 +19,6 @@ from pydantic import TypeAdapter
 
 from node.storage.layout import HomeFile, OrganiserFile, RunFile
 from node.storage.migrations import migrate_files, migrate_home, migrate_run
-from node.storage.private_files import take_private_files
 from protocol.blobs.budget import BlobBudget
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError, VersionError
@@ -149,15 +148,8 @@ class Home:
         return path
 
     def private_folder(self, manifest: Manifest) -> Path:
-        """The folder with the `private_files` of a run that this home organises.
-
-        Raises:
-            UserError: they cannot be moved there.
-        """
-        try:
-            return take_private_files(self.root, manifest)
-        except OSError as error:
-            raise _unwritable(self.run(manifest.run_id), error) from None
+        """The folder with the `private_files` of a run that this home has published. It may not exist."""
+        return self.root / HomeFile.RUNS / manifest.run_id / RunFile.PRIVATE
 
     @contextlib.contextmanager
     def preparing(self) -> Iterator[None]:

@@ -20,7 +20,7 @@ from typing import Any
 
 from node.storage.layout import HomeFile, OrganiserFile, RunFile, peer_folder
 from node.storage.origin import RunOrigin, write_origin
-from node.storage.private_files import discard_private_files, keys_of_drafts, take_private_files
+from node.storage.private_files import copy_private_files, discard_private_files, keys_of_drafts, release_private_files
 from protocol.errors import ProtocolError, UserError, VersionError, one_line
 from protocol.helpers.atomic_files import rename_durably, write_atomically
 from protocol.helpers.state_files import read_state, write_state
@@ -246,8 +246,34 @@ _REQUEST_OF_26: Mapping[str, Any] = {
 }
 
 
-def request_hash(options: Mapping[str, Any], *, organiser: str) -> str:
-    """The hash by which `train` recognised a run up to format 26. `options` have whole descriptions of the files."""
+class _OriginWithHash(RunOrigin):
+    """Up to format 26, `train` stored only a hash of its options."""
+
+    request_hash: str = ""
+
+
+def restore_options(folder: Path, options: Mapping[str, Any], *, listed: Mapping[str, Any], organiser: str) -> None:
+    """Store the `options` of a `train` command in this run, if it has their hash from format 26 or earlier.
+
+    A hash cannot be reversed, so this step waits until the user repeats the command.
+
+    Args:
+        listed: the same options, with the name and hash of each file.
+
+    Raises:
+        UserError: the disk has failed.
+    """
+    try:
+        old = _OriginWithHash.model_validate_json(read_state(folder / RunFile.ORIGIN))
+        if old.request_hash == _request_hash(listed, organiser=organiser):
+            write_origin(folder, RunOrigin(command="train", options=dict(options), paths=old.paths))
+    except OSError as error:
+        raise UserError(
+            f"the run {folder.name[:12]} cannot be upgraded: {error.strerror}; nothing is lost, so free some space"
+        ) from None
+
+
+def _request_hash(options: Mapping[str, Any], *, organiser: str) -> str:
     request = json.loads(json.dumps(_REQUEST_OF_26)) | {"organiser": organiser}
     for name, value in options.items():
         group, _, key = name.partition(".")
@@ -270,9 +296,14 @@ def _to_27(folder: Path, manifest: Manifest) -> None:
         _take_from_train(file, folder)
     if (folder / RunFile.PEER).exists() and not (folder / RunFile.ORIGIN).exists():  # a later run has taken its name
         write_origin(folder, RunOrigin(command="train"))
+    _take_private_files(root, manifest)
+
+
+def _take_private_files(root: Path, manifest: Manifest) -> None:
     key = root / HomeFile.IDENTITY
     if key.exists() and Identity.load(key).peer_id == manifest.organiser:
-        take_private_files(root, manifest)
+        copy_private_files(root, manifest)
+        release_private_files(root, manifest)
 
 
 def _files_of_run(root: Path, pattern: str, manifest: Manifest) -> list[Path]:
@@ -307,7 +338,7 @@ def _take_from_train(file: Path, folder: Path) -> None:
     origin = RunOrigin(command="train")
     with contextlib.suppress(*_UNUSABLE):
         inputs = json.loads(file.with_suffix(".inputs").read_bytes())
-        origin = RunOrigin(command="train", request_hash=inputs["contents"], paths=inputs["paths"])
+        origin = _OriginWithHash(command="train", request_hash=inputs["contents"], paths=inputs["paths"])
     write_origin(folder, origin)
     file.unlink()
 

@@ -22,7 +22,6 @@ class RunOrigin(BaseModel):
         stamp: a hash of the options with the files' paths, sizes and times. While it stays, no file is hashed again.
         paths: the absolute paths of the data on this machine.
         config: the options of `train` for `CONFIG_FILE`, by their names; None if another command or version made the run.
-        request_hash: all that format 26 has stored instead of `options` (`request_hash` in migrations.py).
     """
 
     command: Literal["train", "host"]
@@ -30,7 +29,11 @@ class RunOrigin(BaseModel):
     stamp: str = ""
     paths: list[str] = []
     config: dict[str, Any] | None = None
-    request_hash: str = ""
+
+    @property
+    def lacks_options(self) -> bool:
+        """Whether the options are unknown. `train` always has a model and data, but a script may give no option."""
+        return self.command == "train" and not self.options
 
 
 def read_origin(folder: Path) -> RunOrigin | None:

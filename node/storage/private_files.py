@@ -20,8 +20,8 @@ def find_private_file(root: Path, name: str) -> Path | None:
     return next((path for path in paths if path.exists() or copy_of(path).exists()), None)
 
 
-def take_private_files(root: Path, manifest: Manifest) -> Path:
-    """Give a run of this home's organiser its files, unless it has them. Returns their folder. Raises OSError on failure."""
+def copy_private_files(root: Path, manifest: Manifest) -> None:
+    """Give a run of this home's organiser its files, unless it has them. Raises OSError on failure."""
     folder = root / HomeFile.RUNS / manifest.run_id / RunFile.PRIVATE
     waiting = private_files(root / HomeFile.ORGANISER, manifest)
     found = [path for file in waiting if (path := find_private_file(root, file.name))]
@@ -32,8 +32,11 @@ def take_private_files(root: Path, manifest: Manifest) -> Path:
         for path in filter(Path.exists, [*found, *map(copy_of, found)]):
             write_atomically(new / path.name, [path.read_bytes()], mode=0o600)
         rename_durably(new, folder)
-    discard_private_files(root, waiting)
-    return folder
+
+
+def release_private_files(root: Path, manifest: Manifest) -> None:
+    """Discard the originals of the files that this run has copied. Raises OSError on failure."""
+    discard_private_files(root, private_files(root / HomeFile.ORGANISER, manifest))
 
 
 def discard_private_files(root: Path, paths: list[Path]) -> None:

@@ -15,7 +15,8 @@ from bootstrap.creation.new_run import planned_run
 from bootstrap.creation.run_length import RunLength
 from bootstrap.creation.run_request import RunRequest
 from bootstrap.creation.run_sources import run_sources
-from bootstrap.saved_run import IfChanged, WantedRun, continue_or_begin, earlier_name, wanted_by_train
+from bootstrap.restarting.continuation import IfChanged
+from bootstrap.saved_run import WantedRun, continue_or_begin, earlier_name, wanted_by_train
 from llm_node.results.export_folder import write_folder
 from model.data.reading.options import ReadOptions
 from node.storage.home import Home, kept_manifest
@@ -117,7 +118,7 @@ def test_an_option_that_a_later_version_adds_is_no_change(
 ) -> None:
     first = user.start(asked)
     later = make_dataclass("Later", [("colour", str, "red")], bases=(RunRequest,), frozen=True, kw_only=True)
-    monkeypatch.setattr("bootstrap.saved_run.RunRequest", later)
+    monkeypatch.setattr("bootstrap.creation.fingerprints.RunRequest", later)
     fields = {name: getattr(asked, name) for name in RunRequest.__dataclass_fields__}
     assert user.start(later(**fields), "new") == first
     assert user.start(later(**fields, colour="blue"), "new") != first
@@ -151,6 +152,17 @@ def test_a_script_whose_model_was_edited_stops_or_begins_a_new_run(user: User, t
     assert "A new run begins at round 0, because the names or shapes" in second["lines"][0]
     assert json.loads(done(*command(4, "new")))["manifest"] == second["manifest"]
     assert json.loads(done(*command(3)))["manifest"] == first
+
+
+def test_private_files_move_when_a_run_is_published_and_not_when_they_are_looked_up(
+    user: User, asked: RunRequest
+) -> None:
+    planned = planned_run("1m").model_copy(update={"name": asked.name, "organiser": user.identity.peer_id})
+    (waiting := job_file(user.home.organiser_folder(), planned)).write_text("job")
+    assert not user.home.private_folder(planned).exists()
+    assert user.start(asked) == planned
+    assert job_file(user.home.private_folder(planned), planned).read_text() == "job"
+    assert not waiting.exists()
 
 
 def test_a_removed_run_is_prepared_again(user: User, asked: RunRequest) -> None:
@@ -197,7 +209,8 @@ def test_the_same_contents_continue_the_run(
     job = PartsJob(
         sources=run_sources([old], None), reading=asked.reading, max_chars=0, extents=[1], first_fraction=0.1
     )
-    job.save(job_file(user.home.organiser_folder(), manifest))
+    user.home.private_folder(manifest).mkdir()
+    job.save(job_file(user.home.private_folder(manifest), manifest))
     upload(new, "first", 2)
     again = replace(asked, data=[new])
     assert earlier_name(user.home, replace(again, name="renamed")) == asked.name
@@ -215,7 +228,7 @@ def test_files_with_the_same_paths_and_times_are_not_read_again(
     manifest = user.start(asked)
     os.utime(tmp_path / "books" / "a.txt", (1, 1))
     assert user.start(asked, "new") == manifest
-    monkeypatch.delattr("bootstrap.saved_run._content_hash")
+    monkeypatch.delattr("bootstrap.creation.fingerprints._content_hash")
     assert user.start(asked, "new") == manifest
 
 
@@ -238,5 +251,5 @@ def test_a_full_disk_is_a_user_error(user: User, asked: RunRequest, tmp_path: Pa
 def test_a_file_that_cannot_be_read_does_not_keep_a_run_from_continuing(
     user: User, asked: RunRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("bootstrap.saved_run.open", Mock(side_effect=PermissionError), raising=False)
+    monkeypatch.setattr("bootstrap.creation.fingerprints.open", Mock(side_effect=PermissionError), raising=False)
     assert user.start(asked) == user.start(asked)

@@ -126,7 +126,8 @@ async def test_a_custom_run_shows_no_join_instructions_before_it_has_an_open_inv
 def test_empty_private_text_is_replaced_by_the_public_text(tmp_path: Path, run: Run) -> None:
     home = Home.at(tmp_path)
     manifest = run[0].manifest
-    private_text_file(home.organiser_folder(), manifest.data.heldout).touch()
+    home.private_folder(manifest).mkdir(parents=True)
+    private_text_file(home.private_folder(manifest), manifest.data.heldout).touch()
     assert len(private_tokens(home, manifest, run[1])) == manifest.data.heldout_tokens
 
 

@@ -326,7 +326,7 @@ class StoryWorld:
         path.write_text(inspect.getsource(string))
 
         def prepare(controls: Controls) -> AmendOptions:
-            private = controls.home.organiser_folder()
+            private = controls.home.private_folder(controls.manifest)
             return AmendOptions(data=prepare_more(controls, [str(path)], private=private, reading=DEFAULT_READING)[0])
 
         self._amend(self._command(prepare))

@@ -13,9 +13,9 @@ from typing import Any
 from llm_node.cli.app import app
 from model.formats.checkpoint import load_newest
 from node.status.store import stored_records
-from node.storage.home import kept_manifest
 from node.swarm.control_file import ControlFile
 from protocol.run import kinds, manifest
+from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sizes import exchange_plan
 from protocol.run.work_units import WorkUnits
 
@@ -40,7 +40,7 @@ def manifest_defaults() -> dict[str, Any]:
 
 def stored_values(folder: Path) -> dict[str, Any]:
     """The values of the run in this folder that need no model."""
-    run = kept_manifest(folder).manifest
+    run = SignedManifest.unpack((folder / "manifest.bin").read_bytes()).manifest
     control = ControlFile(folder, run).read()
     checkpoints = filter(None, map(load_newest, folder.rglob("checkpoints")))
     return {

@@ -24,7 +24,7 @@ from pathlib import Path
 from tests import ROOT
 from tests.stored import ARCHIVES
 
-NETWORK = ["--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping"]
+NETWORK = ["--listen=/ip4/127.0.0.1/tcp/0", "--no-port-mapping", "--no-public-relays"]
 HOSTING = [*NETWORK, "--http=127.0.0.1:0", "--home=organiser", "--device=cpu"]
 TRAINING = ["--threads=1", "--no-compile"]
 _SHAPE = {"vocab_size": 280, "hidden_size": 16, "intermediate_size": 32, "num_layers": 2, "num_heads": 2}

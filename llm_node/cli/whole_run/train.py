@@ -21,7 +21,8 @@ from rich.console import Console
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import Drafts
 from bootstrap.creation.run_request import RunRequest
-from bootstrap.saved_run import IfChanged, continue_or_begin, has_ended, has_trained, wanted_by_train
+from bootstrap.restarting.continuation import IfChanged
+from bootstrap.saved_run import continue_or_begin, has_ended, has_trained, wanted_by_train
 from llm_node.cli.pasting import pasteable, repeat_run
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event

@@ -25,6 +25,7 @@ from node.data.shard_supply import listed_shards
 from node.data.work_unit_choice import WorkUnitChoice
 from node.storage.home import Home
 from node.storage.layout import job_file
+from node.storage.private_files import copy_private_files
 from protocol.blobs.store import BlobStore
 from protocol.errors import ProtocolError, UserError
 from protocol.identity import BlobId
@@ -185,7 +186,9 @@ def large_swarm(folder: Path, source: str, length: RunLength, *, heldout: str | 
         length=length,
         overrides=TINY | {"sync.total_s": 0, "inner.step_sequences": 16},
     )
-    manifest = make_run(request, store, private=Home.at(folder / "organiser").organiser_folder())
+    home = Home.at(folder / "organiser")
+    manifest = make_run(request, store, private=home.organiser_folder())
+    copy_private_files(home.root, manifest)
     assert manifest.data.train_tokens < manifest.train_tokens / 4
     return VirtualSwarm((SignedManifest.sign(manifest, ORGANISER), store), folder)
 
