@@ -34,7 +34,7 @@ from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from protocol.errors import UserError
 from protocol.identity import Identity, is_peer_id
-from protocol.run.control import MAX_REVOKED, Approved, Control
+from protocol.run.control import MAX_REVOKED, Approved, Control, RollbackTarget
 from protocol.run.invitation_link import MAX_ADDRESSES, MAX_RELAYS, InvitationLink
 from protocol.run.invitations import ALL_RUNS, OWN_NAME, Invitation, Kind, Ticket
 from protocol.run.manifest import Manifest
@@ -287,7 +287,7 @@ class Controls:
                 end = Reached(control.final.num_rounds, LedgerState(start=control.final.num_units))
                 length = total_length(options.length, manifest=manifest, control=control)
                 check_length(control, length, manifest=manifest, reached=end)
-            control = self._rolled_back(control, control.approved)
+            control = self._rolled_back(control, control.approved, approved_at_s=self._unix_time())
         reached = self._reached(control)
         if control.has_ended:  # the time since the end does not count
             started_at_s = max(self._unix_time() - self.times(control).elapsed_s(reached.round), 0.0)
@@ -347,7 +347,10 @@ class Controls:
             if target is None:
                 raise UserError("there is no older checkpoint; `llm-node checkpoints` lists them")
             write_approved(self.folder, with_current(kept, target, control=control.model_copy(update={"final": None})))
-            self.file.sign(self._rolled_back(control, target.approved, paces=target.pace_changes), self._identity)
+            changed = self._rolled_back(
+                control, target.approved, approved_at_s=target.approved_at_s, paces=target.pace_changes
+            )
+            self.file.sign(changed, self._identity)
             return target
 
     def roll_back_to_start(self) -> None:
@@ -358,7 +361,12 @@ class Controls:
             self.file.sign(self._rolled_back(control, None), self._identity)
 
     def _rolled_back(
-        self, control: Control, target: Approved | None, *, paces: list[PaceChange] | None = None
+        self,
+        control: Control,
+        target: Approved | None,
+        *,
+        approved_at_s: float | None = None,
+        paces: list[PaceChange] | None = None,
     ) -> Control:
         reached = Reached(0, LedgerState()) if target is None else Reached(target.round, target.ledger)
         due_round = first_amendable_round(self.times(control), self._latest_position(control))
@@ -367,6 +375,7 @@ class Controls:
             "approved": target,
             "final": None,
             "num_rollbacks": control.num_rollbacks + 1,
+            "rollback": RollbackTarget(round=reached.round, approved_at_s=approved_at_s),
             "started_at_s": self._unix_time() - self.times(control).elapsed_s(reached.round),
             "is_paused": True,
             "last_round": 0,

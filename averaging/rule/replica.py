@@ -187,6 +187,11 @@ class Replica:
             part.is_behind = missed_s > self._rule.max_missed_factor * planned_period_s
 
     @property
+    def is_behind(self) -> bool:
+        """Whether some slice has not averaged since `fall_behind`."""
+        return any(part.is_behind for part in self.slices)
+
+    @property
     def has_diverged(self) -> bool:
         """Whether some slice is so far from all recent partners that this peer should fetch other weights."""
         return any(part.admission.has_diverged for part in self.slices)

@@ -1,6 +1,7 @@
 """Keeps the samples on the status page up to date: one set for the approved checkpoint, and some for earlier ones.
 
-They are stored in `samples.json` in the run's folder. A rollback removes those of the discarded checkpoints.
+They are stored in `samples.json` in the run's folder. A rollback removes those of the discarded checkpoints. After a
+rollback to the start, the initial weights get a set.
 """
 
 import contextlib
@@ -23,6 +24,7 @@ from model.data.shards import decode_tokens
 from model.data.system_prompt import without_default_prompt
 from model.data.tokenizer import Tokenizer
 from model.generate import generate
+from model.training.initial_model import mapped_initial_model
 from node.computing.compute import Compute
 from node.computing.device_choice import Inference, InferenceDevice
 from node.status.document import MAX_PROMPTS, MAX_SAMPLE_CHARS, MAX_SAMPLE_SETS, Sample, SampleSet, SampleSets
@@ -32,9 +34,9 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import LlmNodeError
 from protocol.helpers.state_files import load_state, write_state
 from protocol.identity import BlobId
-from protocol.run.control import Approved
 from protocol.run.manifest import Manifest
 from protocol.run.records import SnapshotRef
+from protocol.run.rollbacks import same_history
 
 logger = logging.getLogger(__name__)
 
@@ -49,6 +51,8 @@ QUESTIONS = ("Hello! What can you do?", "Why is the sky blue?", "Tell me a short
 _PARAMETERS_PER_THREAD = 25_000_000
 """One token of a small model is so little work that further threads mostly wait for each other, above all on a busy machine."""
 _FIRST_WORD = re.compile(r"(?:^|[.!?] )([^\W\d_]{2,12})\b", re.MULTILINE)
+_INITIAL_WEIGHTS = "0" * 64
+"""Stands for the id of a checkpoint."""
 _MIN_USES = 3
 _SEARCHED_TOKENS = 100_000
 
@@ -76,41 +80,50 @@ class Sampler:
 
     async def poll(self) -> None:
         """Write samples if another checkpoint has been approved."""
-        approved = self._node.facts.control.approved
-        if approved is None or (checkpoint := approved.id) == self._tried:
+        control = self._node.facts.control
+        approved = control.approved
+        if approved is None and not control.num_rollbacks:
             return
-        if any(samples.round >= approved.round for samples in self._sets):
-            self._keep([old for old in self._sets if old.round < approved.round or old.checkpoint == checkpoint])
+        checkpoint = _INITIAL_WEIGHTS if approved is None else approved.id
+        if checkpoint == self._tried:
+            return
+        round = 0 if approved is None else approved.round
+        parts = [] if approved is None else approved.parts
+        if any(samples.round >= round for samples in self._sets):
+            self._keep([old for old in self._sets if old.round < round or old.checkpoint == checkpoint])
             if any(old.checkpoint == checkpoint for old in self._sets):  # after a rollback
                 self._tried = checkpoint
                 return
-        if not all(self._node.store.has(BlobId(part.root)) for part in approved.parts):
+        if not all(self._node.store.has(BlobId(part.root)) for part in parts):
             return  # a restored bootstrap node downloads them first
         self._tried = checkpoint
         if self._node.facts.has_ended and self._machine.is_shared():
             return  # `train` prints its own examples, and then ends this node
         with self._machine.computing():
-            await self._add(approved, checkpoint)
+            await self._add(parts, round=round, checkpoint=checkpoint)
 
-    async def _add(self, approved: Approved, checkpoint: str) -> None:
+    async def _add(self, parts: Sequence[SnapshotRef], *, round: int, checkpoint: str) -> None:
         manifest = self._node.facts.manifest
+        control = self._node.facts.control
         prompt_s = SHARED_PROMPT_S if self._machine.is_shared() else PROMPT_S
         try:
             samples = await self._compute.run(
                 write_samples,
                 manifest,
                 self._node.store,
-                approved.parts,
+                parts,
                 prompt_s=prompt_s,
                 device=self._machine.device(),
             )
         except LlmNodeError as error:
-            logger.warning("the status page gets no samples of round %d: %s", approved.round, error)
+            logger.warning("the status page gets no samples of round %d: %s", round, error)
             return
-        if samples:
+        if not same_history(control, self._node.facts.control):  # the checkpoint may be discarded
+            self._tried = ""
+        elif samples:
             is_chat = bool(manifest.tokenizer.chat_template)
             new = SampleSet(
-                round=approved.round,
+                round=round,
                 checkpoint=checkpoint,
                 is_chat=is_chat,
                 samples=samples,
@@ -140,6 +153,8 @@ def write_samples(
 ) -> list[Sample]:
     """One sample for each prompt, cut off after `prompt_s`. No sample begins after `prompt_s` times the number of prompts.
 
+    Without `parts`, the initial weights write them.
+
     The prompts and the random seed stay the same during a run, so the texts differ only by what the model has learnt. The status
     page is public. So no prompt contains more than one common word of the run's data, and none comes from the private text.
 
@@ -147,7 +162,7 @@ def write_samples(
         LlmNodeError: a snapshot cannot be read, or the chat template exceeds its limits.
     """
     tokenizer = Tokenizer.of_run(store.read(manifest.tokenizer_blob), manifest.tokenizer)
-    model = full_model(manifest, store, parts).eval()
+    model = (full_model(manifest, store, parts) if parts else mapped_initial_model(manifest, store)).eval()
     template = without_default_prompt(manifest.tokenizer.chat_template)  # the model could repeat that prompt
     prompter = Prompter(template, tokenizer)
 

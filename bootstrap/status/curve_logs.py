@@ -15,12 +15,13 @@ async def writing_curves(
 ) -> AsyncIterator[None]:
     """Give the same values to the folder `tensorboard` and to the project `wandb`, each unless it is None."""
     manifest = node.facts.manifest
-    reader = CurveReader(manifest)
+    reader = CurveReader(manifest, written=node.saved_history or node.facts.control)
     writers: list[Callable[[CurveNews], None]] = []
 
     async def write_curves() -> None:
         if writers:
-            news = reader.read(node.status().swarm, node.facts.control.approved)
+            status = node.status()
+            news = reader.read(status.swarm, node.facts.control.approved, status.curve)
             for write in writers:
                 write(news)
 
@@ -30,7 +31,7 @@ async def writing_curves(
 
             writers.append(TensorBoardLog(tensorboard, manifest, events=node.events).write)
         if wandb is not None:
-            log = WandbLog(wandb, manifest, folder=folder, events=node.events)
+            log = WandbLog(wandb, manifest, folder=folder, events=node.events, history=node.facts.control)
             await stack.enter_async_context(log.sending())
             writers.append(log.write)
         stack.push_async_callback(write_curves)  # the final model may have been approved since the last heartbeat

@@ -3,7 +3,8 @@
 The library runs in a child process. So it cannot hold up or end the node, and it never sees the node's output, which has the
 invitation link. W&B gets the curves and a few settings of the run, but nothing about the machine, and no text.
 
-Each start of the node continues the same W&B run. W&B cannot delete values, so after a rollback it has some rounds twice.
+Each start of the node continues the same W&B run. W&B cannot delete values, so a rollback begins a new W&B run,
+which first gets the kept rounds.
 """
 
 import asyncio
@@ -26,6 +27,7 @@ from protocol.helpers.child_main import receive, reply
 from protocol.helpers.child_process import Child
 from protocol.helpers.install_hints import require_package
 from protocol.run.manifest import Manifest
+from protocol.run.rollbacks import InHistory, RollbackWatch, RunHistory, same_history
 
 MAX_UNSENT_VALUES = 60_000
 """While W&B fails, the newest values are kept in memory. This is enough for about 10,000 rounds."""
@@ -56,17 +58,17 @@ def check_wandb(project: str) -> None:
 class WandbLog:
     """The curves of one run in `project`, which may begin with a team and a slash. The library's files go into `folder`."""
 
-    def __init__(self, project: str, manifest: Manifest, *, folder: Path, events: EventLog) -> None:
+    def __init__(self, project: str, manifest: Manifest, *, folder: Path, events: EventLog, history: InHistory) -> None:
         team, _, name = project.rpartition("/")
         self._arguments = {
             "entity": team or None,
             "project": name,
-            "id": manifest.run_id[:16],
-            "name": manifest.name,
             "dir": os.environ.get("WANDB_DIR") or str(folder),
             "config": manifest.model_dump(mode="json", include=_SENT_SECTIONS, by_alias=True, exclude_none=True),
         }
+        self._manifest = manifest
         self._events = events
+        self._rollbacks = RollbackWatch(history)
         self._unsent: deque[CurveValue] = deque(maxlen=MAX_UNSENT_VALUES)
         self._child: Child | None = None
         self._has_failed = False
@@ -74,7 +76,9 @@ class WandbLog:
 
     def write(self, news: CurveNews) -> None:
         """Queue these values. This never waits or fails."""
-        self._unsent += news.values
+        if self._rollbacks.notices_rollback(news):
+            self._unsent.clear()
+        self._unsent += [*news.earlier, *news.values]
         self._wake.set()
 
     @contextlib.asynccontextmanager
@@ -96,11 +100,14 @@ class WandbLog:
     async def _send_until(self, is_ending: asyncio.Event) -> None:
         while True:
             try:
-                await self._open()
-                while self._unsent or not is_ending.is_set():
-                    await self._send_next()
+                history = self._rollbacks.history
+                await self._open(history)
+                while self._is_current(history) and (self._unsent or not is_ending.is_set()):
+                    await self._send_next(history)
                 await self._call(None)
-                return
+                if self._is_current(history):
+                    return
+                self._close()
             except OSError as error:
                 self._close()
                 if not self._has_failed:
@@ -112,22 +119,30 @@ class WandbLog:
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(is_ending.wait(), RETRY_RARELY_S)
 
-    async def _open(self) -> None:
+    def _is_current(self, history: RunHistory) -> bool:
+        return same_history(history, self._rollbacks.history)
+
+    async def _open(self, history: RunHistory) -> None:
+        names = {"id": self._manifest.run_id[:16], "name": self._manifest.name}
+        if number := history.num_rollbacks:
+            names = {"id": f"{names['id']}-{number}", "name": f"{names['name']} (rollback {number})"}
         self._child = _start_child("_serve")
-        place = await self._call(self._arguments)
+        place = await self._call(self._arguments | names)
         self._has_failed = False
         self._events.info("wandb_started", f"Curves in Weights & Biases: {place}")
 
-    async def _send_next(self) -> None:
+    async def _send_next(self, history: RunHistory) -> None:
+        self._wake.clear()
         if not self._unsent:
             await self._wake.wait()
-        self._wake.clear()
+            return
         values = list(self._unsent)
         self._unsent.clear()
         try:
             await self._call(values)
         except OSError:
-            self._unsent = deque([*values, *self._unsent], maxlen=MAX_UNSENT_VALUES)
+            if self._is_current(history):
+                self._unsent = deque([*values, *self._unsent], maxlen=MAX_UNSENT_VALUES)
             raise
 
     async def _call(self, argument: object) -> Any:

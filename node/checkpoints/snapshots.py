@@ -295,6 +295,7 @@ class Snapshots:
         """Continue from a downloaded snapshot in `round`, and offer it to other peers."""
         await self.learner.compute.run(self.state.adopt, found.weights, round)
         self.state.is_shared = True
+        self.state.loaded_round = min(found.ref.round + 1, round)  # a snapshot is written after its round
         self.offers.run.load_snapshot(found.ref)
         missed_s = self.offers.run.facts.times.between_s(found.ref.round, round)
         self.state.replica.fall_behind(

@@ -51,8 +51,10 @@ class HeldoutEvaluation:
         if 0 < self._run.facts.total_rounds <= round:
             is_needed = not self._learner.has_whole_model  # the ending cannot measure a pipeline
         else:
-            is_needed = self._part() != self._measured_part and self._budget.has_room(
-                MAX_EVALUATION_FRACTION, done_fraction=self._run.done_fraction or 0.0
+            is_needed = (
+                self._part() != self._measured_part
+                and not self._progress.is_catching_up
+                and self._budget.has_room(MAX_EVALUATION_FRACTION, done_fraction=self._run.done_fraction or 0.0)
             )
         if is_needed or any(self._is_regular(number + 1) for number in rounds):
             await self.measure(round)
@@ -74,14 +76,15 @@ class HeldoutEvaluation:
             return False
         is_aligned = self._budget.cost_s <= EVALUATION_FRACTION * num_rounds * self._run.round_s
         is_affordable = is_aligned and self._budget.allows(EVALUATION_FRACTION, since_s=self._computed_s)
-        return is_affordable or self._state.losses.is_suspect(self._progress.train_loss, self._run.manifest)
+        is_suspect = self._state.losses.is_suspect(self._progress.train_loss, self._run.manifest)
+        return is_suspect or (is_affordable and not self._progress.is_catching_up)
 
     async def measure_first(self) -> None:
-        """Measure the loss before this peer's first step. All later ones are compared with it."""
+        """Measure the loss of the loaded weights, before this peer's first step and after a rollback."""
         is_untrained = not (self._state.round or self._state.tokens or self._run.facts.control.approved)
-        await self.measure(self._state.round)
+        await self.measure(min(self._state.loaded_round, self._state.round))
         if is_untrained:
-            self._progress.initial_loss = self._progress.first_heldout_loss
+            self._progress.initial_loss = self._progress.heldout_loss
 
     async def measure(self, round: int) -> None:
         """Measure the loss now, after `round` rounds."""

@@ -116,6 +116,7 @@ class RoundLoop:
             await asyncio.wait(earlier)
         rounds = self.timetable.finish(update.round)
         self._count_averages(notes, num_rounds=len(rounds))
+        self._note_catching_up()
         await self._evaluation.measure_if_due(rounds)
         await self._after_round(rounds)
 
@@ -135,7 +136,7 @@ class RoundLoop:
             declining = tasks.create_task(self._decline_missed_rounds())
             visiting = tasks.create_task(self._visit_buckets())
             await self._session.node.beat()  # from now on, other peers can choose this one as a partner
-            if self._session.progress.first_heldout_loss is None:
+            if self._session.progress.heldout_loss is None:
                 await self._evaluation.measure_first()
             yield tasks
             declining.cancel()
@@ -206,7 +207,7 @@ class RoundLoop:
         self._session.events.detail(
             "step", round=self.timetable.round, step=progress.step, loss=loss, tokens=stats.tokens
         )
-        if progress.first_heldout_loss is None and self._state.steps_in_round == 1:
+        if progress.heldout_loss is None and self._state.steps_in_round == 1:
             await self._evaluation.measure(self.timetable.round)  # a pipeline may have lacked a stage at the start
 
     # ---- packing
@@ -357,7 +358,12 @@ class RoundLoop:
             useful_round_s(step_s=interval_s, averaging_s=self._state.averaging_s, num_slices=num_slices), delay_s
         )
 
+    def _note_catching_up(self) -> None:
+        has_partners = bool(self._run.manifest.sync.partners and self._run.trusted_replicas)
+        self._session.progress.is_catching_up = has_partners and self._state.replica.is_behind
+
     def _update_progress(self) -> None:
+        self._note_catching_up()
         progress = self._session.progress
         progress.round = self.timetable.round
         progress.step = self._state.steps_in_round

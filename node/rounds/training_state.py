@@ -96,6 +96,8 @@ class TrainingState:
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
+        self.loaded_round = 0
+        """The number of rounds that the loaded weights had trained. The swarm may be in a much later round."""
         self._busy_s = deque([0.0], maxlen=9)
         """For each of the last rounds, the time in which averaging has kept the learner from training."""
         self.is_shared = False
@@ -332,7 +334,7 @@ class TrainingState:
         if self._ema is not None and has_our_order:
             self._ema.copy_(tensors.get("ema", self.replica.base))  # none if that session had too little memory
         self.count_earlier(meta)
-        self.round = int(meta["round"])
+        self.round = self.loaded_round = int(meta["round"])
         self.steps_in_round = int(meta["steps_in_round"])
         self.is_shared = bool(meta["is_shared"])
         if meta.get("local_digest") == self._learner.saved_values().get("local_digest"):  # losses on the same data

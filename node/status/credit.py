@@ -24,7 +24,8 @@ class CreditSums:
     def __init__(self, store: StatusStore, facts: RunFacts) -> None:
         self._store = store
         self._facts = facts
-        self.seen = [seen for seen in store.current.values() if not facts.is_revoked(seen.record)]
+        members = (seen for seen in store.current.values() if not facts.is_revoked(seen.record))
+        self.seen = [seen.in_history(facts.control) for seen in members]
         """The current peers."""
         self.machines = _with_tokens(fold_machines(self.seen), at_least=store.saved.machine_tokens)
         """The current peers, by machine."""

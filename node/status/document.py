@@ -17,6 +17,7 @@ from protocol.deadlines import SLOW_REPLY_S
 from protocol.errors import ProtocolError, VersionError
 from protocol.helpers.safe_text import no_command, printable
 from protocol.identity import PeerId
+from protocol.run.control import RollbackTarget
 from protocol.run.invitation_link import PREFIX, InvitationLink
 from protocol.run.manifest import EvaluationSet
 from protocol.run.private_streams import open_private, serve_private
@@ -361,7 +362,7 @@ class ExchangeStatus(Message):
 
 
 class CurvePoint(Message):
-    """Some fields of `SwarmStatus` at the Unix time `at_s`."""
+    """Some fields of `SwarmStatus` at the Unix time `at_s`. Each held-out loss is in only one point, that of its round."""
 
     at_s: Seconds
     round: Count
@@ -372,6 +373,8 @@ class CurvePoint(Message):
     heldout_loss: Loss | None
     heldout_round: Count | None
     lowest_trusted_loss: Loss | None
+    is_discarded: bool = False
+    """Whether a rollback has discarded this training."""
 
 
 class CurveMark(Message):
@@ -381,6 +384,8 @@ class CurveMark(Message):
     kind: Literal["joined", "left", "revoked", "rollback"]
     name: ShortText
     """The name of the peer; for a rollback, the round from which the run goes on."""
+    target: RollbackTarget | None = None
+    """Only for a rollback."""
 
 
 class Curve(Message):
@@ -388,6 +393,32 @@ class Curve(Message):
 
     points: Annotated[list[CurvePoint], Field(max_length=MAX_POINTS)] = Field(default=[])
     marks: Annotated[list[CurveMark], Field(max_length=MAX_MARKS)] = Field(default=[])
+    num_rollbacks: Count = 0
+    """The rollbacks that this curve takes into account."""
+
+    @property
+    def kept_points(self) -> list[CurvePoint]:
+        """The points of the model that goes on."""
+        return [point for point in self.points if not point.is_discarded]
+
+    @property
+    def rollbacks(self) -> list[CurveMark]:
+        """The marks of the rollbacks."""
+        return [mark for mark in self.marks if mark.kind == "rollback"]
+
+
+Verdict = Literal["too_early", "unmeasured", "unknown", "yes", "not_yet", "setback", "diverged"]
+"""unmeasured: there is no loss since the last rollback. unknown: the peers report no loss that would show it."""
+
+
+class Learning(Message):
+    """Whether the model that goes on learns (node/status/learning.py)."""
+
+    verdict: Verdict = "too_early"
+    first_loss: Loss | None = None
+    best_loss: Loss | None = None
+    loss: Loss | None = None
+    """The losses that were compared; None unless the verdict is yes, not_yet or setback."""
 
 
 class AmendmentStatus(Message):
@@ -503,6 +534,7 @@ class StatusDocument(Message):
     amendments: Annotated[list[AmendmentStatus], Field(max_length=MAX_AMENDMENTS)]
     """Oldest first."""
     curve: Curve
+    learning: Learning = Learning()
     samples: SampleSets = Field(default=[])
     """Oldest first."""
     join: JoinInstructions | None = None

@@ -164,14 +164,13 @@ class _RoundLoss(NamedTuple):
 
 
 def _trusted_losses(curve: Curve, max_round: int) -> list[_RoundLoss]:
-    """One loss for each measured round, oldest first. The curve also has rounds that a rollback has discarded."""
-    losses: list[_RoundLoss] = []
-    for point in curve.points:
-        if point.heldout_round is not None and point.lowest_trusted_loss is not None:
-            while losses and losses[-1].round >= point.heldout_round:
-                losses.pop()
-            losses.append(_RoundLoss(point.heldout_round, point.lowest_trusted_loss))
-    return [point for point in losses if point.round <= max_round]
+    """One loss for each measured round of the model that goes on, oldest first."""
+    losses = {
+        point.heldout_round: point.lowest_trusted_loss
+        for point in curve.kept_points
+        if point.heldout_round is not None and point.lowest_trusted_loss is not None
+    }
+    return [_RoundLoss(round, loss) for round, loss in sorted(losses.items()) if round <= max_round]
 
 
 def _best_before_rise(losses: Sequence[_RoundLoss]) -> _RoundLoss | None:

@@ -19,6 +19,7 @@ from node.status.document import (
     ask_for_status,
     serve_status,
 )
+from node.status.lineage import Lineage
 from node.status.machines import fold_machines
 from node.status.own_node import OwnNode
 from node.status.page_address import PageAddress
@@ -35,7 +36,7 @@ from protocol.deadlines import FORGET_AFTER_S, LONG_PATIENCE_S, SURVEY_S
 from protocol.errors import LlmNodeError, UserError
 from protocol.identity import PeerId
 from protocol.run.records import Credit, KnownSite, PeerRecord, SiteNote, TrainerRecord, without_stage_peers
-from protocol.run.rollbacks import RollbackWatch, same_history
+from protocol.run.rollbacks import RollbackWatch, is_undone, same_history
 from protocol.run.signed_manifest import SignedManifest
 from protocol.run.sites import Sites
 
@@ -73,7 +74,7 @@ class StatusNode(SwarmNode):
         self._http = http  # first, because `services` needs it
         super().__init__(signed, resources, announcement=announcement)
         self.samples: list[SampleSet] = []
-        """The samples in the status document."""
+        """The samples for the status document, which leaves out those of discarded checkpoints."""
         self.join_instructions: JoinInstructions | None = None
         """The instructions for joining. They are in the status document while the run is open."""
         self.awaits_curve = False
@@ -86,6 +87,8 @@ class StatusNode(SwarmNode):
         self._is_history_behind = False
         self._owner_view = owner_view
         self._timeline = Timeline(self._folder / RunFile.TIMELINE)
+        self.saved_history = self._timeline.history
+        """The history in which this node's last session has ended; None if that is not known."""
         self._bootstrap_curve = Curve()
         self._bootstrap_curve_until_s = -math.inf
         self._is_page_open = False
@@ -111,9 +114,8 @@ class StatusNode(SwarmNode):
             self._status = None
             self._is_history_behind = True
         if self._status is None or abs(now_s - self._status.generated_at_s) > STATUS_AGE_S:
-            curve = self._bootstrap_curve if now_s <= self._bootstrap_curve_until_s else self._timeline.curve()
-            if self.awaits_curve:
-                curve = Curve()
+            self._follow_rollbacks()
+            curve = self._curve(now_s)
             self._update_history()
             status = swarm_status(
                 self._history,
@@ -124,8 +126,24 @@ class StatusNode(SwarmNode):
                 viewer=self.transport.peer_id,
             )
             join = self.join_instructions if status.run.is_open else None
-            self._status = status.model_copy(update={"samples": self.samples, "join": join})
+            self._status = status.model_copy(update={"samples": _kept_samples(self.samples, curve), "join": join})
         return self._status
+
+    def _curve(self, now_s: float) -> Curve:
+        control = self.facts.control
+        if self.awaits_curve:
+            return Curve(num_rollbacks=control.num_rollbacks)
+        if now_s <= self._bootstrap_curve_until_s and not is_undone(self._bootstrap_curve, by=control):
+            return self._bootstrap_curve
+        return self._timeline.curve()
+
+    def _follow_rollbacks(self) -> None:
+        control = self.facts.control
+        if self._rollbacks.notices_rollback(control):
+            self._history.roll_back(control.reached_round, history=control)
+            if self.transport.peer_id != self.facts.bootstrap_node:
+                self.samples = []  # until the bootstrap node has answered again
+        self._timeline.note_rollbacks(control, now_s=self.resources.unix_time())
 
     @property
     def run_progress(self) -> RunProgress:
@@ -222,13 +240,7 @@ class StatusNode(SwarmNode):
 
     async def _read_directory(self) -> None:
         await super()._read_directory()
-        control = self.facts.control
-        if self._rollbacks.notices_rollback(control) and control.approved is not None:
-            self._history.forget_rounds_after(control.approved.round)
-        if control.approved is not None:
-            self._timeline.note_rollbacks(
-                control.num_rollbacks, to_round=control.approved.round, now_s=self.resources.unix_time()
-            )
+        self._follow_rollbacks()
         if self.facts.manifest.has_local_data:
             self._history.new_site_note = SiteNote(round=self.run_time().round)
         self._is_history_behind = True
@@ -301,14 +313,14 @@ class StatusNode(SwarmNode):
         with contextlib.suppress(LlmNodeError):
             document = await ask_for_status(self.transport, bootstrap_node)
             wait_s = max(wait_s, ASK_BOOTSTRAP_S_PER_PEER * len(document.peers))
-            if document.run.id == self.facts.run:
+            if document.run.id == self.facts.run and not is_undone(document.curve, by=self.facts.control):
                 self.samples = document.samples
                 self.join_instructions = document.join
                 self._history.saved = self._history.saved.with_report(document, control)
                 if document.curve.points:
                     self._bootstrap_curve = document.curve
                     self._bootstrap_curve_until_s = self.resources.unix_time() + wait_s + LONG_PATIENCE_S
-        await asyncio.sleep(wait_s)
+        await self.facts.changes.until(lambda: not same_history(control, self.facts.control), timeout_s=wait_s)
 
     def _open_history(self) -> StatusStore:
         """The history on disk, or in memory if the disk is full."""
@@ -330,3 +342,8 @@ class StatusNode(SwarmNode):
         self._renew_status()
         self._history.close()
         self._timeline.save()
+
+
+def _kept_samples(sets: list[SampleSet], curve: Curve) -> list[SampleSet]:
+    lineage = Lineage(curve.rollbacks)
+    return [samples for samples in sets if lineage.is_kept(samples.round, at_s=samples.made_at_s or 0.0)]

@@ -46,6 +46,7 @@ from protocol.run.records import (
     VerdictKind,
     record_from_json,
 )
+from protocol.run.rollbacks import InHistory, RunHistory, is_undone, same_history
 from protocol.run.sites import Sites
 
 logger = logging.getLogger(__name__)
@@ -79,7 +80,7 @@ class SeenRecord:
     seen_at_s: float
     """Unix time of its arrival by our clock."""
     losses: Mapping[int, float] = field(default_factory=dict)
-    """The held-out losses of this record and of earlier ones, by round."""
+    """The held-out losses of this record and of earlier ones since the same rollback, by round."""
     verdict: VerdictKind | None = None
     """The last verdict of a trusted node on a public peer."""
 
@@ -93,6 +94,19 @@ class SeenRecord:
         peer's clock cancels out."""
         before_s = 0.0 if at_s is None else max(self.record.sent_at_s - at_s, 0.0)
         return before_s + max(now_s - self.seen_at_s, 0.0)
+
+    def in_history(self, history: InHistory) -> Self:
+        """A peer that has not followed a rollback yet has discarded weights. So it has no losses, and does not train."""
+        record = self.record
+        if same_history(record, history) or not isinstance(record, TrainerRecord):
+            return self
+        changes: dict[str, object] = dict.fromkeys(
+            ("train_loss", "gradient_norm", "heldout_loss", "heldout_round", "ending")
+        )
+        changes |= {"has_diverged": False, "state": "joining" if record.state == "training" else record.state}
+        if isinstance(record, FullModelRecord) and record.site is not None:
+            changes |= {"site": record.site.model_copy(update={"loss": None})}
+        return replace(self, record=record.model_copy(update=changes), losses={})
 
     @property
     def exchanges(self) -> list[ExchangeNote]:
@@ -139,6 +153,7 @@ class StatusStore:
         self.sites: Sites | None = None
         """In such a run, the sites as of the last heartbeat. They judge the next notes."""
         self._watching_since_s = math.inf
+        self._history: InHistory = RunHistory()
         try:
             self._db = sqlite3.connect(str(path), timeout=1.0, check_same_thread=False)
             weakref.finalize(self, self._db.close)  # for a node that never starts; any thread may collect it
@@ -204,11 +219,10 @@ class StatusStore:
         """Whether a silent peer is really missing. After a restart, all stored records are old until the peers find this node."""
         return now_s - self._watching_since_s > GONE_AFTER_S
 
-    def forget_rounds_after(self, round: int) -> None:
-        """Delete the losses and exchanges of later rounds, because the run has been rolled back."""
-        for seen in list(self.current.values()):
-            self._set(replace(seen, losses={at: loss for at, loss in seen.losses.items() if at <= round}))
-        kept = [exchange for exchange in self.exchanges if exchange.note.round <= round]
+    def roll_back(self, round: int, *, history: InHistory) -> None:
+        """Delete the exchanges from this round on, and ignore those that peers still report from before the rollback."""
+        self._history = history
+        kept = [exchange for exchange in self.exchanges if exchange.note.round < round]
         self.exchanges = deque(kept, maxlen=self.exchanges.maxlen)
         self.limit_site_rounds(round)
 
@@ -220,7 +234,7 @@ class StatusStore:
         peer = PeerId(record.peer)
         known = self.latest.get(peer)
         record = _with_total_credit(record, known.record if known else None)
-        losses = dict(known.losses) if known else {}
+        losses = dict(known.losses) if known and same_history(known.record, record) else {}
         if isinstance(record, TrainerRecord):
             if known and isinstance(last := known.record, TrainerRecord) and losses and record.heldout_round is None:
                 # The peer has returned. The stored losses are those of its last session, and keep their age.
@@ -230,9 +244,8 @@ class StatusStore:
             if len(losses) > NUM_LOSSES:
                 del losses[next(iter(losses))]
             reported = [*map(vars, known.exchanges)] if known else []  # pydantic's own comparison is slow
-            self.exchanges.extend(
-                SeenExchange(peer, note, now_s) for note in record.recent if vars(note) not in reported
-            )
+            notes = [] if is_undone(record, by=self._history) else record.recent
+            self.exchanges.extend(SeenExchange(peer, note, now_s) for note in notes if vars(note) not in reported)
         if isinstance(record, FullModelRecord):
             record = self._with_site_note(record, known.record if known else None)
         self._set(SeenRecord(record=record, seen_at_s=now_s, losses=losses, verdict=known.verdict if known else None))

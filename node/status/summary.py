@@ -41,6 +41,7 @@ from node.status.document import (
     display_name,
 )
 from node.status.ending import ending_status, has_final_model
+from node.status.learning import learning_of
 from node.status.machines import SeenMachine, lost_machines
 from node.status.notices import (
     attendance_notice,
@@ -178,6 +179,7 @@ class _DocumentBuilder:
     def document(self, curve: Curve) -> StatusDocument:
         control = self._facts.control
         reports = trusted_reports(self._seen, control)
+        run = self._run()
         swarm = self._swarm(diverged_majority(reports, times=self._times))
         invitations = invitation_statuses(
             (record.certificate.invitation for record in self._records if record.certificate),
@@ -190,7 +192,7 @@ class _DocumentBuilder:
         return StatusDocument(
             version=VERSION,
             generated_at_s=self._now_s,
-            run=self._run(),
+            run=run,
             swarm=swarm,
             stages=stage_statuses(self._manifest, self._live),
             pipeline=pipeline_status(
@@ -206,6 +208,7 @@ class _DocumentBuilder:
             invitations=self._revoked.added_to(invitations),
             amendments=[AmendmentStatus(from_round=first, text=text) for first, text in amendments],
             curve=curve,
+            learning=learning_of(curve, run=run, swarm=swarm),
         )
 
     def _bottlenecks(self, swarm: SwarmStatus) -> list[SwarmBottleneck]:

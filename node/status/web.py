@@ -242,11 +242,11 @@ async def _add_headers(_request: web.Request, response: web.StreamResponse) -> N
 
 
 def encode_csv(curve: Curve) -> str:
-    """The points of a curve as CSV. It has no names, because a spreadsheet could run them as formulas."""
+    """The curve of the model that goes on, as CSV. It has no names, because a spreadsheet could run them as formulas."""
     text = io.StringIO()
     writer = csv.writer(text)
     writer.writerow(["time", *_CSV_COLUMNS])
-    for point in curve.points:
+    for point in curve.kept_points:
         time = datetime.fromtimestamp(point.at_s, UTC).isoformat(timespec="seconds")
         writer.writerow([time, *(getattr(point, name) for name in _CSV_COLUMNS)])
     return text.getvalue()

@@ -224,7 +224,7 @@ class Announcement:
             "run_started_at_s": None if self.clock is None else self.clock.started_at_s,
             "tokens": progress.tokens,
             "tokens_per_s": 0.0 if self.is_done else round(progress.current_tokens_per_s, 1),
-            "train_loss": _reportable(progress.train_loss),
+            "train_loss": None if progress.is_catching_up else _reportable(progress.train_loss),
             "gradient_norm": progress.gradient_norm,
             "heldout_loss": _reportable(progress.reported_loss),
             "heldout_round": progress.heldout_round,

@@ -176,7 +176,10 @@ class Progress:
     heldout_round: int | None = None
     first_heldout_loss: float | None = None
     initial_loss: float | None = None
-    """`first_heldout_loss`, if that was measured on the weights that the run began with."""
+    """The held-out loss of the weights that the run began with, if this peer has measured it."""
+    is_catching_up: bool = False
+    """Whether averaging still replaces this peer's old weights by the swarm's. Its losses are then not those of the
+    run's model, so it measures no held-out loss and publishes no training loss."""
     has_diverged: bool = False
     data_shortage: DataShortage | None = None
     data_wait: RecentFraction = field(default_factory=RecentFraction)
@@ -264,9 +267,10 @@ class Progress:
         return self._heldout_losses[-1][1] if self.local_set and self._heldout_losses else self.heldout_loss
 
     def forget_losses(self) -> None:
-        """Call this after a rollback, because the losses are those of discarded weights."""
+        """Call this after a rollback, because the losses and exchanges are those of discarded weights."""
         self.train_loss = self.gradient_norm = self.heldout_loss = self.heldout_round = None
         self._heldout_losses.clear()
+        self.recent.clear()
 
     def heldout_loss_after(self, round: int) -> float | None:
         """The last held-out loss that was measured after at most `round` rounds, or else the oldest remembered one;

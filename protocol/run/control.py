@@ -90,6 +90,15 @@ class FinalModel(Message):
     """The rounds and the work units that the run has reached. A final model that is an earlier checkpoint has fewer."""
 
 
+class RollbackTarget(Message):
+    """The checkpoint to which a rollback has returned. `Control.approved` soon names a later one."""
+
+    round: Round = 0
+    approved_at_s: UnixTime | None = None
+    """A time at which it was the current checkpoint; None for the initial weights. Earlier rollbacks may have repeated
+    its round, so the round alone does not identify it."""
+
+
 class Control(Message):
     """One version of the control record."""
 
@@ -116,6 +125,8 @@ class Control(Message):
     """None until the run has ended. A rollback or a new length takes it back."""
     num_rollbacks: Round = 0
     """When this grows, all peers continue from `approved`."""
+    rollback: RollbackTarget | None = None
+    """The target of the last rollback. Records of stored formats up to 27 lack it."""
     lost_shards: Hash | None = None
     """A blob that lists the shards which the bootstrap node has lost. Peers read other shards in their place."""
     mirrors: list[MirrorUrl] = Field(default=[], max_length=MAX_MIRRORS)

@@ -119,6 +119,7 @@ async def test_the_pages_follow_a_run_from_its_empty_page_to_its_end(tmp_path: P
 
             own = await page_of(browser, first)
             await expect(own.locator("#own-state")).to_have_text("training")
+            await expect(own.locator("#marks")).to_contain_text("rolled back to round")
             await check_fit(own, "run-volunteer")
             await run_command(swarm, "finish", "--in=10s", home)
             await check_end(page, visitors, own, swarm=swarm, volunteer=first)

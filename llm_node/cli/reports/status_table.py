@@ -59,6 +59,8 @@ def render_status(document: StatusDocument) -> RenderableType:
     parts += [Text(f"{document.swarm.ending.text}.")] if document.swarm.ending else []
     for bottleneck in document.bottlenecks:
         parts.append(Text(f"Bottleneck: {bottleneck.text}", style="dim" if bottleneck.kind == "none" else "yellow"))
+    for mark in document.curve.rollbacks[-1:]:
+        parts.append(Text(f"rolled back to {mark.name}, {duration(max(document.generated_at_s - mark.at_s, 0.0))} ago"))
     amendments = document.amendments[-_MAX_AMENDMENTS:]
     parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
     warnings = [*(notice.text for notice in document.notices), *document.warnings]

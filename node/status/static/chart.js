@@ -1,4 +1,5 @@
 // The training loss and the held-out loss, over time or tokens, with marks for joins, departures, rollbacks and amendments.
+// What a rollback has discarded is grey.
 
 import { byId, make, offerChoice, setChildren, setTexts } from "./dom.js";
 import { age, count, loss, markText, whole } from "./format.js";
@@ -19,11 +20,12 @@ const element = byId("chart");
 let axis = "time";
 let status = null;
 let plot = null;
+let points = [];
 let marks = [];
 
 const colour = (name) => getComputedStyle(element).getPropertyValue(name).trim();
 
-// The points with their place `x` on the axis. A rollback can lower the tokens, and a clock can be set back. Then the points
+// The points with their place `x` on the axis. A revocation can lower the tokens, and a clock can be set back. Then the points
 // that lie ahead of a later one are left out.
 function placed(points) {
   const kept = [];
@@ -36,20 +38,24 @@ function placed(points) {
   return kept.map((point) => ({ ...point, x: point.x - start }));
 }
 
-// Each held-out loss is drawn once, at the round that it belongs to, although it may be reported many rounds later.
-// Its value is the last one, which includes the most peers.
-export function heldOut(points) {
-  const values = points.map(() => null);
-  let place = 0;
-  points.forEach(({ heldout_round: round, heldout_loss: loss }, i) => {
-    if (i > 0 && round !== points[i - 1].heldout_round) {
-      const earliest = place + 1;
-      place = i;
-      while (round !== null && place > earliest && points[place - 1].round >= round) place--;
-    }
-    values[place] = loss;
-  });
+// The values of one line. uPlot connects its values across `undefined`, and leaves a gap at `null`. No line crosses a rollback.
+function line(points, field, isDiscarded, rollbacks) {
+  const values = points.map((point) => (point.is_discarded === isDiscarded ? (point[field] ?? undefined) : undefined));
+  for (const { at_s: atS } of rollbacks) {
+    const before = values.findLastIndex((value, i) => value !== undefined && points[i].at_s < atS);
+    const after = values.findIndex((value, i) => value !== undefined && points[i].at_s >= atS);
+    if (before >= 0 && after >= 0) values.fill(null, before + 1, after);
+  }
   return values;
+}
+
+// Adds a point without values just before each rollback, where its mark is drawn.
+function withGaps(points, rollbacks) {
+  const gaps = rollbacks.map(({ at_s: atS }) => {
+    const { round, tokens } = points.findLast((point) => point.at_s < atS) ?? points[0];
+    return { at_s: atS, round, tokens, is_discarded: true, is_gap: true };
+  });
+  return gaps.reduce((all, gap) => all.toSpliced(all.findLastIndex((point) => point.at_s < gap.at_s) + 1, 0, gap), points);
 }
 
 function timeTicks(_plot, ticks, _axis, _space, step) {
@@ -80,13 +86,15 @@ function drawMarks({ ctx, bbox }) {
 // The legend shows the values under the pointer, or else the newest ones.
 function drawLegend() {
   const index = plot?.cursor.idx ?? null;
-  const valueAt = (series) => plot.data[series].slice(0, index + 1).findLast((value) => value !== null) ?? null;
+  const isDiscarded = index !== null && points[index].is_discarded;
+  const valueAt = (field) => points.slice(0, index + 1).findLast((p) => p.is_discarded === isDiscarded && Number.isFinite(p[field]))?.[field] ?? null;
+  const heldOut = index === null ? status.swarm.heldout_loss : valueAt("heldout_loss");
   const near = index === null ? [] : marks.filter((mark) => Math.abs(mark.index - index) <= plot.data[0].length / 100);
   const kinds = Object.keys(MARKS_LEGEND).filter((kind) => marks.some((mark) => mark.kind === kind));
   setTexts({
-    "train-loss": loss(index === null ? status.swarm.train_loss : valueAt(1)),
-    "heldout-loss": loss(index === null ? status.swarm.heldout_loss : valueAt(2)),
-    "heldout-age": index === null ? age(status.swarm.heldout_loss, status.swarm.heldout_age_s) : "",
+    "train-loss": loss(index === null ? status.swarm.train_loss : valueAt("train_loss")),
+    "heldout-loss": heldOut === null && index === null ? "not measured yet" : loss(heldOut),
+    "heldout-age": index === null ? age(status.swarm.heldout_loss, status.swarm.heldout_age_s) : isDiscarded ? "discarded" : "",
     "chart-marks": near.length
       ? markText(near.at(-1)) + (near.length > 1 ? `, and ${near.length - 1} more` : "")
       : kinds.map((kind) => MARKS_LEGEND[kind]).join("\u2003"),
@@ -103,7 +111,8 @@ function options() {
   const common = { stroke: colour("--quiet"), ticks: { show: false }, font: `12px ${getComputedStyle(element).fontFamily}` };
   const ticks = axis === "time" ? { incrs: TIME_STEPS, values: timeTicks } : { values: (_plot, all) => all.map(count) };
   const lossAxis = status.run.is_custom ? { size: 68, values: (_plot, all) => all.map(loss) } : { size: 42 };
-  const hasFewDots = ({ data }) => data[2].filter((value) => value !== null).length <= MAX_DOTS;
+  const hasFewDots = ({ data }, series) => data[series].filter(Number.isFinite).length <= MAX_DOTS;
+  const dots = (name) => ({ show: hasFewDots, size: 7, fill: colour(name) });
   return {
     width: element.clientWidth,
     height: element.clientHeight,
@@ -117,8 +126,10 @@ function options() {
     ],
     series: [
       {},
-      { stroke: colour("--accent"), fill: colour("--band"), fillTo: ({ scales }) => scales.y.min, width: 2, spanGaps: true, points: { show: false } },
-      { stroke: colour("--second"), width: 2, spanGaps: true, points: { show: hasFewDots, size: 7, fill: colour("--second") } },
+      { stroke: colour("--accent"), fill: colour("--band"), fillTo: ({ scales }) => scales.y.min, width: 2, points: { show: false } },
+      { stroke: colour("--second"), width: 2, points: dots("--second") },
+      { stroke: colour("--discarded"), width: 1, points: { show: false } },
+      { stroke: colour("--discarded"), width: 2, points: dots("--discarded") },
     ],
     hooks: { draw: [drawMarks], setCursor: [drawLegend] },
   };
@@ -144,10 +155,14 @@ export function drawChart(newStatus) {
   element.hidden = byId("chart-legend").hidden = byId("chart-tools").hidden = curve.points.length < 2;
   byId("chart-empty").hidden = !element.hidden;
   if (element.hidden) return;
-  const points = placed(curve.points);
-  marks = curve.marks.map((mark) => ({ ...mark, index: Math.max(0, points.findLastIndex((p) => p.at_s <= mark.at_s + 1)) }));
+  const rollbacks = curve.marks.filter((mark) => mark.kind === "rollback");
+  points = placed(withGaps(curve.points, rollbacks));
+  const isBefore = (point, mark) => (mark.kind === "rollback" ? point.is_gap && point.at_s <= mark.at_s : point.at_s <= mark.at_s + 1);
+  marks = curve.marks.map((mark) => ({ ...mark, index: Math.max(0, points.findLastIndex((point) => isBefore(point, mark))) }));
   marks.push(...amendmentMarks(points));
-  const data = [points.map((point) => point.x), points.map((point) => point.train_loss), heldOut(points)];
+  const lines = (isDiscarded) => ["train_loss", "heldout_loss"].map((field) => line(points, field, isDiscarded, rollbacks));
+  const data = [points.map((point) => point.x), ...lines(false), ...lines(true)];
+  byId("discarded-key").hidden = !curve.points.some((point) => point.is_discarded);
   if (plot === null) plot = new uPlot(options(), data, element);
   else plot.setData(data);
   const other = { "training-set": "a fixed sample of it", "public-text": "public text" }[status.run.evaluation_set] ?? "unseen data";

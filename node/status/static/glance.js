@@ -5,49 +5,22 @@ import { UNKNOWN, count, duration, inWords, loss, percent, speed, whole } from "
 
 const DATA = { stdlib: "Python's standard library", files: "text that the organiser chose", local: "their own private text" };
 const ENDING = { averaging: "Finishing", approving: "Finishing", unapproved: "Trained", approved: "Finished" };
-// Smaller changes of the loss are noise.
-const MIN_CHANGE = 0.005;
-const SETBACK = 0.1;
+const VERDICTS = {
+  too_early: ["Too early", "to tell"],
+  unmeasured: ["Not known", "not measured yet since the rollback"],
+  diverged: ["No", "the run has diverged"],
+};
 
-// The held-out losses so far, or the training losses until two of those are known.
-// Public text does not show what a model learns from local data.
-function losses({ curve: { points }, run, swarm: { ending } }) {
-  const measured = points.filter((p) => p.heldout_loss !== null);
-  const heldOut = [...new Map(measured.map((p) => [p.heldout_round, p.heldout_loss])).values()];
-  // A peer's copy of the curve may lack its end, and the final model may be an earlier checkpoint.
-  if (ending && ending.loss !== null && !ending.is_private_loss) heldOut.push(ending.loss);
-  const isUsable = heldOut.length > 1 && run.evaluation_set !== "public-text";
-  return isUsable ? heldOut : points.map((p) => p.train_loss).filter((value) => value !== null);
-}
-
-// A loss near zero can double by chance, so a rise must also be large beside the fall so far.
-function isSetback(values) {
-  const best = Math.min(...values);
-  return values.at(-1) - best > SETBACK * Math.max(Math.abs(best), values[0] - best);
-}
-
-// A custom loss may be negative, so a change in percent would mean nothing.
-function customLearning(values, run) {
-  if (values.length < 2) return values.length || run.has_loss ? ["Too early", "to tell"] : ["Unknown", "no loss is reported"];
-  const [first, now, best] = [values[0], values.at(-1), Math.min(...values)];
-  if (isSetback(values)) return ["Setback", `loss ${loss(now)}, at best ${loss(best)}`];
-  if (first - now <= MIN_CHANGE * Math.abs(first)) return ["Not yet", "loss no lower than at the start"];
-  return ["Yes", `loss down from ${loss(first)} to ${loss(now)}`];
-}
-
-function learning(status) {
-  if (status.swarm.has_diverged) return ["No", "the run has diverged"];
-  if (status.swarm.attendance) return ["Too early", "to tell"];
-  const values = losses(status);
-  if (status.run.is_custom) return customLearning(values, status.run);
-  if (!values.length && status.run.evaluation_set === "public-text") return ["Unknown", "no loss on local data is reported"];
-  if (values.length < 2 || values[0] === 0) return ["Too early", "to tell"];
-  const now = values.at(-1);
-  const best = Math.min(...values);
-  const fall = 1 - now / values[0];
-  if (best > 0 && isSetback(values)) return ["Setback", `error ${percent(now / best - 1)} above its best`];
-  if (fall < MIN_CHANGE) return ["Not yet", "error no lower than at the start"];
-  return ["Yes", `error down ${percent(fall)} since the start`];
+// The words for the node's verdict. A custom loss may be negative, so a change in percent would mean nothing.
+function learning({ run, learning: { verdict, first_loss: first, best_loss: best, loss: now } }) {
+  if (verdict in VERDICTS) return VERDICTS[verdict];
+  if (verdict === "unknown") return ["Unknown", run.is_custom ? "no loss is reported" : "no loss on local data is reported"];
+  const inPercent = !run.is_custom && best > 0;
+  if (verdict === "setback") {
+    return ["Setback", inPercent ? `error ${percent(now / best - 1)} above its best` : `loss ${loss(now)}, at best ${loss(best)}`];
+  }
+  if (verdict === "not_yet") return ["Not yet", `${run.is_custom ? "loss" : "error"} no lower than at the start`];
+  return ["Yes", inPercent ? `error down ${percent(1 - now / first)} since the start` : `loss down from ${loss(first)} to ${loss(now)}`];
 }
 
 function epochsDone({ run, swarm }) {

@@ -32,7 +32,7 @@ function show() {
   slider.setAttribute("aria-valuetext", `round ${then.round}`);
   setChildren(byId("prompts"), now.samples.map((sample) => sample.prompt), promptButton);
   setTexts({
-    "sample-now-title": [`Newest, after round ${whole(now.round)}`, age(now.made_at_s, nowS - now.made_at_s)].filter(Boolean).join(", "),
+    "sample-now-title": [now.round ? `Newest, after round ${whole(now.round)}` : "At the start", age(now.made_at_s, nowS - now.made_at_s)].filter(Boolean).join(", "),
     "sample-then-title": then.round ? `Earlier, after round ${whole(then.round)}` : "At the start",
   });
   showSample(byId("sample-now"), now);

@@ -12,10 +12,10 @@ from bootstrap.serve import ServeOptions
 from bootstrap.status.curves import CurveReader
 from bootstrap.status.tensorboard_log import TensorBoardLog
 from node.events import EventLog, NodeEvent
-from node.status.document import SwarmStatus
-from protocol.run.control import Approved
+from node.status.document import Curve
 from protocol.run.manifest import Manifest
-from tests.bootstrap.status.curves import approved, curves, swarm
+from protocol.run.rollbacks import RunHistory
+from tests.bootstrap.status.curves import approved, curves, rolled_back_run, swarm
 from tests.bootstrap.stories import STEP_S, story, swarm_of
 from tests.llm_node.cli.runner import refused
 from tests.node.runs import Run
@@ -25,10 +25,10 @@ from tests.protocol.samples import virtual
 from tests.waiting import eventually
 
 
-def writer(folder: Path, manifest: Manifest, events: EventLog) -> Callable[[SwarmStatus, Approved | None], None]:
-    reader = CurveReader(manifest)
+def writer(folder: Path, manifest: Manifest, events: EventLog) -> Callable[..., None]:
+    reader = CurveReader(manifest, written=RunHistory())
     log = TensorBoardLog(folder, manifest, events=events)
-    return lambda swarm, approved: log.write(reader.read(swarm, approved))
+    return lambda swarm, approved, curve=None: log.write(reader.read(swarm, approved, curve or Curve()))
 
 
 def test_each_round_is_written_once(tmp_path: Path) -> None:
@@ -54,7 +54,7 @@ def test_a_custom_run_has_its_own_unit_and_may_have_no_loss(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_rollback_replaces_the_discarded_rounds(
+def test_repeated_rounds_replace_the_earlier_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, restarts: bool
 ) -> None:
     write = writer(tmp_path, manifest(), EventLog())
@@ -68,6 +68,20 @@ def test_a_rollback_replaces_the_discarded_rounds(
     for round in (0, 2, 3):
         write(swarm(round, 2.0 if round == 3 else 3.0), approved(2))
     assert dict(curves(tmp_path)["loss/training"]) == {1: 3.0, 2: 3.0, 3: 2.0}
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_after_each_rollback_only_the_model_that_goes_on_is_shown(tmp_path: Path, restarts: bool) -> None:
+    reader = CurveReader(manifest(), written=RunHistory())
+    log = TensorBoardLog(tmp_path, manifest(), events=EventLog())
+    written = Curve()
+    for status, curve, expected in rolled_back_run():
+        if restarts and curve.num_rollbacks > written.num_rollbacks:
+            reader = CurveReader(manifest(), written=written)
+        log.write(reader.read(status, None, curve))
+        written = curve
+        assert curves(tmp_path).get("loss/training", []) == expected
+        assert curves(tmp_path).get("loss/held_out", []) == [(round, loss + 0.5) for round, loss in expected]
 
 
 @pytest.mark.expects_warning("disk_error: File too large")

@@ -13,8 +13,10 @@ import pytest
 from bootstrap.status.curves import CurveNews, CurveReader, CurveValue
 from bootstrap.status.tensorboard_log import TensorBoardLog
 from bootstrap.status.wandb_log import WandbLog, check_wandb
+from node.status.document import Curve
 from protocol.errors import UserError
-from tests.bootstrap.status.curves import approved, curves, swarm
+from protocol.run.rollbacks import RunHistory
+from tests.bootstrap.status.curves import approved, curves, rolled_back_run, swarm
 from tests.bootstrap.status.wandb_files import wandb_curves, wandb_records
 from tests.events import recording
 from tests.llm_node.cli.runner import refused
@@ -71,12 +73,12 @@ async def test_it_gets_the_same_values_as_tensorboard_and_nothing_about_the_mach
 ) -> None:
     monkeypatch.setattr("bootstrap.status.wandb_log._FINISH_S", 600.0)
     events, recorded = recording()
-    reader = CurveReader(manifest())
+    reader = CurveReader(manifest(), written=RunHistory())
     tensorboard = TensorBoardLog(tmp_path / "tensorboard", manifest(), events=events)
-    wandb = WandbLog("team/project", manifest(), folder=tmp_path, events=events)
+    wandb = WandbLog("team/project", manifest(), folder=tmp_path, events=events, history=RunHistory())
     async with wandb.sending():
         for round in (1, 1, 2, 5):
-            values = reader.read(swarm(round, 8.0 - round), approved(round // 2))
+            values = reader.read(swarm(round, 8.0 - round), approved(round // 2), Curve())
             tensorboard.write(values)
             wandb.write(values)
     assert wandb_curves(tmp_path) == curves(tmp_path / "tensorboard")
@@ -91,6 +93,25 @@ async def test_it_gets_the_same_values_as_tensorboard_and_nothing_about_the_mach
     assert not {record.WhichOneof("record_type") for record in records} & {"stats", "output", "output_raw"}
     assert sys.executable not in "".join(map(str, records))
     assert f"offline, in {tmp_path}/wandb/offline-run-" in recorded.texts("wandb_started")[0]
+
+
+@pytest.mark.slow
+async def test_a_rollback_begins_a_new_run_with_the_kept_rounds(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("bootstrap.status.wandb_log._FINISH_S", 600.0)
+    events, recorded = recording()
+    reader = CurveReader(manifest(), written=RunHistory())
+    wandb = WandbLog("project", manifest(), folder=tmp_path, events=events, history=RunHistory())
+    heartbeats = [heartbeat for heartbeat in rolled_back_run() if heartbeat[1].num_rollbacks <= 1]
+    async with wandb.sending():
+        await eventually(lambda: recorded.texts("wandb_started"))
+        for status, curve, _ in heartbeats:
+            wandb.write(reader.read(status, None, curve))
+            await asyncio.sleep(0)
+    _, second = sorted((tmp_path / "wandb").glob("offline-run-*"))
+    assert second.name.endswith(f"{manifest().run_id[:16]}-1")
+    assert wandb_curves(second)["loss/training"] == heartbeats[-1][2]
 
 
 @pytest.mark.slow
@@ -123,7 +144,7 @@ def test_a_damaged_package_is_refused(stand_in: Path) -> None:
 async def test_each_outage_gives_one_warning_and_loses_nothing(stand_in: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bootstrap.status.wandb_log.RETRY_RARELY_S", 0.0)
     events, recorded = recording()
-    log = WandbLog("project", manifest(), folder=stand_in, events=events)
+    log = WandbLog("project", manifest(), folder=stand_in, events=events, history=RunHistory())
     others = set(psutil.Process().children())
     (stand_in / "down").touch()
     (rounds := stand_in / "rounds").touch()
@@ -145,7 +166,7 @@ async def test_a_library_that_hangs_holds_up_neither_the_node_nor_its_end(
     stand_in: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("bootstrap.status.wandb_log._FINISH_S", 0.0)
-    log = WandbLog("project", manifest(), folder=stand_in, events=recording()[0])
+    log = WandbLog("project", manifest(), folder=stand_in, events=recording()[0], history=RunHistory())
     others = set(psutil.Process().children())
     (stand_in / "hangs").touch()
     async with log.sending():
@@ -161,7 +182,7 @@ async def test_a_library_that_hangs_holds_up_neither_the_node_nor_its_end(
 @pytest.mark.slow
 async def test_the_node_ends_during_an_outage(stand_in: Path) -> None:
     events, recorded = recording()
-    log = WandbLog("project", manifest(), folder=stand_in, events=events)
+    log = WandbLog("project", manifest(), folder=stand_in, events=events, history=RunHistory())
     (stand_in / "down").touch()
     async with log.sending():
         log.write(news(1))

@@ -16,7 +16,7 @@ def wandb_records(folder: Path) -> list[Any]:
     from wandb.proto.wandb_internal_pb2 import Record
 
     records = []
-    for path in sorted(folder.glob("**/offline-run-*/*.wandb")):
+    for path in sorted(folder.glob("**/run-*.wandb")):
         data, position, body = path.read_bytes(), _HEADER_BYTES, b""
         while position < len(data):
             num_bytes, kind = struct.unpack_from("<HB", data, position + 4)

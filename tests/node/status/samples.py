@@ -21,13 +21,14 @@ from node.status.document import (
     SampleSet,
     StatusDocument,
 )
+from node.status.learning import learning_of
 from node.status.own_node import OwnNodeStatus
 from node.status.sentences import Sentence
 from node.status.store import StatusStore
 from node.status.summary import swarm_status
 from node.status.timeline import Timeline
 from protocol.identity import PeerId
-from protocol.run.control import Approved, Control
+from protocol.run.control import Approved, Control, RollbackTarget
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.kinds import manifest_from_fields
 from protocol.run.ledger import Ledger
@@ -117,6 +118,17 @@ def point(number: int, **fields: Any) -> CurvePoint:
     return CurvePoint.model_validate(base | unknown | fields)
 
 
+def with_curve(document: StatusDocument, curve: Curve) -> StatusDocument:
+    """A copy with another curve, and the verdict that follows from it."""
+    return replaced(document, curve=curve, learning=learning_of(curve, run=document.run, swarm=document.swarm))
+
+
+def rolled_back(round: int, *, approved_at_s: float | None, num_rollbacks: int = 1) -> Control:
+    """The control record after a rollback."""
+    target = RollbackTarget(round=round, approved_at_s=approved_at_s)
+    return replaced(Control.initial(manifest()), num_rollbacks=num_rollbacks, rollback=target)
+
+
 def custom_document(losses: list[float]) -> StatusDocument:
     """The document of an open custom run with this held-out loss in each round. Without losses, it measures none."""
     run = custom_manifest(has_loss=bool(losses))
@@ -132,7 +144,7 @@ def custom_document(losses: list[float]) -> StatusDocument:
     offer = JoinInstructions(
         link=link.encode(), memory_bytes=10**8, disk_bytes=10**8, download_bytes=10**6, daily_bytes=10**9
     )
-    return replaced(document, curve=timeline.curve(), join=offer if losses else None)
+    return replaced(with_curve(document, timeline.curve()), join=offer if losses else None)
 
 
 def record(number: int, **fields: Any) -> TrainerRecord:
@@ -378,13 +390,14 @@ def full_document(store: StatusStore) -> StatusDocument:
     last = 2 * MAX_POINTS - 3
     for i in range(last + 1):
         now_s = NOW_S - 40.0 * (last - i)
-        loss = 2.3 + 4.6 / math.sqrt(1 + i / 4) + (0.02 * (i - 700) if 700 < i < 740 else 0.0)
+        round_ = i - 40 * (i >= 740)
+        loss = 2.3 + 4.6 / math.sqrt(1 + round_ / 4) + (0.02 * (i - 700) if 700 < i < 740 else 0.0)
         numbers = {"tokens": document.swarm.tokens * i // last, "train_loss": loss + draw.gauss(0.0, 0.02)}
-        if i % 20 == 0:
-            measured = {"heldout_loss": loss + 0.06, "heldout_round": i}
-        timeline.add_point(replaced(document.swarm, **numbers, **measured), now_s=now_s)
+        if i % 20 == 0 or i == 738:
+            measured = {"heldout_loss": loss + 0.06, "heldout_round": round_}
         if i == 740:
-            timeline.note_rollbacks(1, to_round=460, now_s=now_s)
+            timeline.note_rollbacks(rolled_back(round_, approved_at_s=now_s - 1600.0), now_s=now_s)
+        timeline.add_point(replaced(document.swarm, round=round_, **numbers, **measured), now_s=now_s)
         if i % 150 == 0:
             here = list(store.latest.items())[i % 4 // 2 : 1 + i // 150]
             timeline.note_peers(dict(here), now_s=now_s)
@@ -407,8 +420,7 @@ def full_document(store: StatusStore) -> StatusDocument:
         forum, key="Hn2xV9cd", name="friends", is_trusted=True, used=126, refused=0, waited=2, is_harmful=False
     )
     return replaced(
-        document,
-        curve=timeline.curve(),
+        with_curve(document, timeline.curve()),
         invitations=[forum, friends],
         samples=[sample_set(round_, text) for round_, text in texts.items()],
         join=JoinInstructions(link=link.encode(), **needs),

@@ -9,10 +9,11 @@ import pytest
 from node.status.document import StatusDocument
 from node.status.store import StatusStore
 from node.status.timeline import Timeline
+from protocol.run.control import Control
 from protocol.run.ledger import Ledger
 from protocol.run.records import LedgerState, PeerRecord
 from protocol.run.work_units import WorkUnits
-from tests.node.status.samples import NOW_S, manifest, public, record, status_of, texts
+from tests.node.status.samples import NOW_S, manifest, public, record, rolled_back, status_of, texts
 
 FALLING = [2.5 + 2.0 / (1 + round) for round in range(30)]
 RISING = [2.57 + 0.02 * round for round in range(10)]
@@ -27,14 +28,20 @@ def notices_after(
 ) -> list[str]:
     """One peer reports a loss in each round. In `public_rounds` it is a public one, and no trusted peer trains."""
     timeline = Timeline(None)
+    control = Control.initial(manifest())
     with StatusStore(":memory:") as store:
         for i, (round, loss) in enumerate(zip(rounds or range(len(losses)), losses, strict=True)):
             fields: dict[str, Any] = {"sequence": i + 1, "round": round, "heldout_round": round, "heldout_loss": loss}
             now_s = NOW_S + 60.0 * i
-            store.forget_rounds_after(round)
+            if round < i:
+                control = rolled_back(round, approved_at_s=now_s)
+                timeline.note_rollbacks(control, now_s=now_s)
+            fields["num_rollbacks"] = control.num_rollbacks
             store.observe([public(2, **fields) if round in public_rounds else record(1, **fields)], now_s=now_s)
-            timeline.add_point(status_of(store, now_s=now_s).swarm, now_s=now_s)
-        return texts(status_of(store, now_s=now_s, total_rounds=total_rounds, curve=timeline.curve()).notices)
+            timeline.add_point(status_of(store, now_s=now_s, control=control).swarm, now_s=now_s)
+        return texts(
+            status_of(store, now_s=now_s, total_rounds=total_rounds, control=control, curve=timeline.curve()).notices
+        )
 
 
 def test_a_rising_loss_is_reported_with_a_remedy_until_the_run_ends() -> None:

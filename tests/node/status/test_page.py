@@ -22,6 +22,7 @@ from tests import ROOT
 from tests.bootstrap.stories import story, swarm_of
 from tests.node.runs import Run, changed
 from tests.node.status.browser import DESKTOP, NEEDS_CHROMIUM, PHONE, check_fit, chromium, find_axe, shoot
+from tests.node.status.rollback_story import Shown
 from tests.node.status.samples import (
     FINAL_MODEL,
     NOW_S,
@@ -45,6 +46,7 @@ from tests.node.status.samples import (
     staged_document,
     status_of,
     waiting_document,
+    with_curve,
 )
 from tests.node.swarm.standby import start_crowd
 from tests.node.virtual_swarm import VirtualSwarm
@@ -333,7 +335,8 @@ async def test_the_page_shows_epochs_and_notices(browser: BrowserContext, full: 
 
 
 async def test_the_page_shows_invitations_and_divergence(browser: BrowserContext, full: StatusDocument) -> None:
-    async with opened(browser, lambda: replaced(full, swarm=replaced(full.swarm, has_diverged=True))) as page:
+    document = with_curve(replaced(full, swarm=replaced(full.swarm, has_diverged=True)), full.curve)
+    async with opened(browser, lambda: document) as page:
         await expect(page.locator("#learning-note")).to_have_text("the run has diverged")
         cells = page.locator("#invitations tbody tr").first.locator("td")
         await expect(cells).to_have_text(["forum 4kQz7bWm · public harms the run", "100", "10 %", "70 %", "20 %"])
@@ -404,11 +407,11 @@ async def test_a_swarm_of_500_peers_is_drawn_and_its_lists_are_short_at_first(br
 async def test_the_page_says_whether_the_model_learns(
     browser: BrowserContext, losses: list[float], verdict: str
 ) -> None:
-    points = [point(i, train_loss=loss) for i, loss in enumerate(losses)]
-    document = replaced(document_of(record(1)), curve=Curve(points=points))
+    points = [point(i, heldout_loss=loss, heldout_round=i) for i, loss in enumerate(losses)]
+    document = with_curve(document_of(record(1)), Curve(points=points))
     async with opened(browser, lambda: document) as page:
         await expect(page.locator("#learning")).to_have_text(verdict)
-        await expect(page.locator("#chart canvas")).to_be_visible()  # without any held-out loss
+        await expect(page.locator("#chart canvas")).to_be_visible()  # without any training loss
 
 
 async def test_everything_can_be_used_with_the_keyboard(browser: BrowserContext, full: StatusDocument) -> None:
@@ -489,16 +492,6 @@ async def test_the_loss_of_a_run_that_memorizes_is_not_called_held_out(
         assert "unseen" not in await page.locator("body").inner_text()
 
 
-async def test_a_loss_that_is_reported_late_is_drawn_at_its_round(
-    browser: BrowserContext, full: StatusDocument
-) -> None:
-    reports = [(0, 6.0)] * 4 + [(2, 5.5), (2, 5.0), (6, 3.0)]
-    points = [point(i, heldout_round=round, heldout_loss=loss).model_dump() for i, (round, loss) in enumerate(reports)]
-    async with opened(browser, lambda: full) as page:
-        drawn = await page.evaluate("async points => (await import('./static/chart.js')).heldOut(points)", points)
-    assert drawn == [6.0, None, 5.0, None, None, None, 3.0]
-
-
 async def test_each_site_is_listed_with_its_epochs_and_losses(browser: BrowserContext, full: StatusDocument) -> None:
     site = SiteStatus(name="<b>ward</b>", data_tokens=900, epochs=0.5, first_loss=3.0, loss=None, problem="Site x.")
     document = replaced(full, sites=[site, replaced(site, name="lab", loss=1.0, loss_age_s=180.0, problem="")])
@@ -542,3 +535,39 @@ async def test_the_page_tells_verified_peers_from_others(browser: BrowserContext
         node.standing = "trusted"
         await expect(page.locator("#own-standing")).to_be_hidden()
         await expect(page.locator("#own-time")).to_contain_text("gradients 90 %")
+
+
+@pytest.mark.parametrize("viewer", ["organiser", "volunteer"])
+async def test_after_a_rollback_the_page_shows_the_model_that_goes_on(
+    browser: BrowserContext, rollbacks: dict[str, Shown], viewer: str
+) -> None:
+    shown = rollbacks[viewer]
+    document = shown.trained
+    async with opened(browser, lambda: document, node=FakeNode() if viewer == "volunteer" else None) as page:
+        await expect(page.locator("#learning")).to_have_text("Yes")
+        await expect(page.locator("#discarded-key")).to_be_hidden()
+
+        document = shown.rolled_back
+        await expect(page.locator("#marks")).to_contain_text(f"rolled back to round {shown.target.round}")
+        await expect(page.locator("#learning-note")).to_have_text("not measured yet since the rollback")
+        await expect(page.locator("#heldout-loss")).to_have_text("not measured yet")
+        await expect(page.locator("#discarded-key")).to_be_visible()
+
+        document = shown.continued
+        fall = 1 - shown.target_loss / shown.initial_loss
+        await expect(page.locator("#heldout-loss")).to_have_text(f"{shown.target_loss:.3f}")
+        await expect(page.locator("#learning-note")).to_contain_text(f"error down {100 * fall:.0f}")
+        await expect(page.locator("#sample-now-title")).to_contain_text(f"after round {shown.target.round}")
+
+        document = shown.trained_again
+        await expect(page.locator("#heldout-loss")).to_have_text(f"{document.swarm.heldout_loss:.3f}")
+        await expect(page.locator("#learning")).to_have_text("Yes")
+        await check_fit(page, f"rollback-{viewer}")
+
+        document = shown.restarted
+        await expect(page.locator("#marks")).to_contain_text("rolled back to the start")
+        await expect(page.locator("#heldout-loss")).to_have_text(f"{shown.initial_loss:.3f}")
+        await expect(page.locator("#learning")).to_have_text("Too early")
+        await expect(page.locator("#sample-now-title")).to_contain_text("At the start")
+        await expect(page.locator("#earlier")).to_be_hidden()
+        await check_fit(page, f"to-start-{viewer}")

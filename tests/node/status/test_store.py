@@ -13,6 +13,7 @@ from node.status.store import NUM_LOSSES, StatusStore, stored_records
 from protocol.deadlines import FORGET_AFTER_S
 from protocol.errors import UserError
 from protocol.run.records import SiteNote
+from protocol.run.rollbacks import RunHistory
 from tests.node.status.samples import NOW_S, judged, note, peer_id, public, record, revoking, status_of
 from tests.protocol.samples import of_trainer
 
@@ -48,13 +49,15 @@ def test_each_exchange_is_kept_once_and_only_the_last_ones() -> None:
         )
 
 
-def test_a_rollback_removes_the_losses_and_exchanges_of_later_rounds(tmp_path: Path) -> None:
+def test_a_rollback_removes_the_exchanges_of_later_rounds_and_the_earlier_losses(tmp_path: Path) -> None:
     with StatusStore(tmp_path / "status.db") as store:
         for i in (1, 2):
             store.observe([record(1, sequence=i, heldout_loss=3.0, heldout_round=i, recent=[note(i, 2)])], now_s=NOW_S)
-        store.forget_rounds_after(1)
+        store.roll_back(2, history=RunHistory(1))
+        store.observe([record(1, sequence=3, recent=[note(3, 2)])], now_s=NOW_S)
         assert list(store.exchanges) == [(peer_id(1), note(1, 2), NOW_S)]
-    assert [seen.losses for seen in stored_records(tmp_path)] == [{1: 3.0}]
+        store.observe([record(1, sequence=4, num_rollbacks=1, heldout_loss=4.0, heldout_round=1)], now_s=NOW_S)
+    assert [seen.losses for seen in stored_records(tmp_path)] == [{1: 4.0}]
 
 
 def test_only_the_newest_peers_are_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

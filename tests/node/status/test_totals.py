@@ -268,7 +268,7 @@ async def test_the_curve_has_no_drop_after_a_clean_stop_and_a_return(
         await swarm.live("b", max_rounds=3)
         swarm.stop("a")
     after = shown[-1].curve.points
-    assert after[: len(before)] == before
+    assert [(p.at_s, p.tokens) for p in after[: len(before)]] == [(p.at_s, p.tokens) for p in before]
     tokens = [point.tokens for point in after]
     assert tokens == sorted(tokens)
     assert tokens[-1] > before[-1].tokens > 0

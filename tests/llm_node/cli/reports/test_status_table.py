@@ -100,3 +100,13 @@ def test_the_unit_of_a_hostile_document_is_not_read_as_markup(unit: str) -> None
         document = status_of(store)
     text = rendered(document.model_copy(update={"run": document.run.model_copy(update={"unit": unit})}))
     assert f"{unit}/s" in next(line for line in text.splitlines() if line.startswith("peer "))
+
+
+def test_after_a_rollback_no_discarded_loss_is_printed() -> None:
+    curve = Curve(marks=[CurveMark(at_s=NOW_S - 5.0, kind="rollback", name="round 3")])
+    with StatusStore(":memory:") as store:
+        store.observe([record(1, heldout_loss=4.38, heldout_round=2)], now_s=NOW_S)
+        text = rendered(status_of(store, control=rolled_back(3, approved_at_s=0.0), curve=curve), width=160)
+    assert "held-out loss not measured yet" in text
+    assert "rolled back to round 3, 5 s ago" in text
+    assert "4.38" not in text
