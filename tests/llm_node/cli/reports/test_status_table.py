@@ -6,13 +6,16 @@ import pytest
 from rich.console import Console
 
 from llm_node.cli.reports.status_table import render_status
-from node.status.document import StatusDocument
+from node.status.document import Curve, CurveMark, StatusDocument
+from node.status.store import StatusStore
 from tests.node.status.samples import (
+    NOW_S,
     busy_store,
     custom_document,
     document_of,
     mixed_document,
     record,
+    rolled_back,
     staged_document,
     status_of,
     waiting_document,
