@@ -4,9 +4,11 @@ import asyncio
 import random
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
+from node.checkpoints.snapshots import Snapshots
 from node.status.document import Curve, Verdict
 from node.status.store import StatusStore
 from node.status.web import encode_csv
@@ -76,8 +78,10 @@ def test_no_discarded_loss_returns_after_a_rollback(rollbacks: dict[str, Shown],
 
 @pytest.mark.slow
 @virtual
-async def test_a_friend_with_the_initial_weights_does_not_spoil_the_losses(run: Run, tmp_path: Path) -> None:
-    """Without a bootstrap node, the friend finds no snapshot."""
+async def test_a_friend_with_the_initial_weights_does_not_spoil_the_losses(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Snapshots, "publish", AsyncMock(return_value=None))
     swarm = VirtualSwarm(in_slices(changed(run, sync__total_rounds=200, sync__round_s=ROUND_S), 3), tmp_path)
     async with story() as tasks:
         swarm.start(tasks, "first")
