@@ -80,7 +80,9 @@ def run_phase(document: StatusDocument) -> RunPhase:
         return "loading"
     if swarm.paused:
         return "paused"
-    return "on_hold" if swarm.claimed_tokens else "new"
+    # A revocation removes claims, but not the points of the curve.
+    has_trained = swarm.claimed_tokens or any(point.tokens for point in document.curve.points)
+    return "on_hold" if has_trained else "new"
 
 
 def next_step(document: StatusDocument, viewer: Viewer, *, peer: str = "") -> Sentence:

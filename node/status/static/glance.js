@@ -32,7 +32,8 @@ function epochsDone({ run, swarm }) {
 function timeLeft(status) {
   const { run, swarm } = status;
   if (swarm.attendance) return ["Not started", `${count(swarm.attendance.num_ready)} of ${count(swarm.attendance.min_peers)} peers ready`];
-  if (!swarm.claimed_tokens && !swarm.training && !swarm.ending) {
+  const hasTrained = swarm.claimed_tokens || status.curve.points.some((point) => point.tokens); // a revocation removes claims
+  if (!hasTrained && !swarm.training && !swarm.ending) {
     if (swarm.peers) return ["Not started", "the first computer is loading"];
     return ["Not started", swarm.paused ? "all computers are paused" : "waiting for a computer"];
   }

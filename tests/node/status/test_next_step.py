@@ -6,7 +6,7 @@ import pytest
 
 from llm_node.cli.pasting import has_command
 from node.status.attendance import count_attendance
-from node.status.document import StatusDocument, display_name
+from node.status.document import Curve, StatusDocument, display_name
 from node.status.next_step import RunPhase, Viewer, next_step, run_phase
 from node.status.sentences import Name, Sentence, parts_of
 from node.status.store import StatusStore
@@ -16,6 +16,7 @@ from tests.node.status.samples import (
     document_of,
     ending_document,
     peer_id,
+    point,
     record,
     replaced,
     revoking,
@@ -100,3 +101,10 @@ def test_a_revoked_volunteer_is_not_promised_its_credit() -> None:
         store.observe([record(1), record(2)], now_s=NOW_S)
         document = status_of(store, control=revoking(peer_id(1)))
     assert next_step(document, "volunteer", peer=peer_id(1)).text.endswith("so its credit is removed.")
+
+
+def test_a_run_is_not_new_again_after_its_only_trainer_is_revoked() -> None:
+    with StatusStore(":memory:") as store:
+        store.observe([record(1)], now_s=NOW_S)
+        document = status_of(store, control=revoking(peer_id(1)), curve=Curve(points=[point(1)]))
+    assert run_phase(document) == "on_hold"
