@@ -219,8 +219,7 @@ def test_the_installed_wheel_trains_in_a_users_folder_even_with_a_long_tmpdir(pr
             join = program, "join", LISTEN, "--rounds=5", "--no-compile", "--events", "--home=peer"
             output = run(*join, folder=project, LLM_NODE_PEER=link, TMPDIR=str(temporary))
             status = "status", "--json", "--timeout=300", f"--peer={link}"
-            without_extra = "import sys; sys.modules['libp2p'] = None; from llm_node.__main__ import main; main()"
-            document = run(programs / "python", "-c", without_extra, *status, folder=project, TMPDIR=str(temporary))
+            document = run(program, *status, folder=project, TMPDIR=str(temporary))
         finally:
             bootstrap.terminate()
     assert json.loads(output.splitlines()[-1])["tokens"] > 0

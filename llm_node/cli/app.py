@@ -92,7 +92,7 @@ def options_of_all_commands(
     """Handle the options of the program itself, and check that temporary files can be written."""
     learn_commands(context.command)
     try:
-        tempfile.gettempdir()  # torch, py-libp2p and our sockets would fail later, each with another error
+        tempfile.gettempdir()  # torch and our sockets would fail later, each with another error
     except FileNotFoundError:
         raise UserError(
             "cannot write temporary files in /tmp or elsewhere; free some space, or set TMPDIR to a writable folder"

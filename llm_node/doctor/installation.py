@@ -20,7 +20,6 @@ _PACKAGES = {
 }
 """The packages with native code that every peer needs, and the module that loads each."""
 _EXTRAS = {
-    "status": ("libp2p",),
     "data": ("datasets", "pyarrow"),
     "documents": ("pypdfium2", "mammoth", "inscriptis", "openpyxl", "xlfmt"),
     "tasks": ("lm_eval", "accelerate"),

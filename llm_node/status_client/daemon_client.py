@@ -1,6 +1,6 @@
-"""The client of fetch.py that uses the transport of the peers. It starts a p2pd with a temporary key.
+"""One attempt of fetch.py, with the transport of the peers. It starts a p2pd with a temporary key.
 
-It is not part of fetch.py, because its imports load hivemind, which must not happen beside py-libp2p.
+It is not part of fetch.py, because its imports load torch unless `keep_torch_out` is called first.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from llm_node.status_client.fetch_request import PROTOCOL_REFUSED, FetchFailure, FetchRequest
+from llm_node.status_client.fetch_request import FetchFailure, FetchRequest
 from node.storage.home import Home
 from protocol.errors import DeadlineError, NoWayError, PeerUnreachableError, StreamClosedError, UserError
 from protocol.identity import Identity
@@ -21,6 +21,9 @@ from protocol.libp2p.transport import Libp2pTransport
 from protocol.run.gate import Gate
 from protocol.run.private_streams import open_private
 from protocol.wire.messages import read_frame
+
+_PROTOCOL_REFUSED = "protocols not supported"
+"""Part of p2pd's error if the peer has refused a stream. Other errors mean that the stream broke."""
 
 
 def fetch_with_p2pd(request: FetchRequest) -> bytes | FetchFailure:
@@ -95,6 +98,6 @@ async def _ask(transport: Libp2pTransport, request: FetchRequest) -> bytes | Fet
         async with open_private(transport, request.peer, request.protocol, timeout_s=request.timeout_s) as stream:
             return await read_frame(stream, max_bytes=request.max_bytes)
     except PeerUnreachableError as error:
-        return FetchFailure.NOT_SERVED if PROTOCOL_REFUSED in str(error) else FetchFailure.CUT_SHORT
+        return FetchFailure.NOT_SERVED if _PROTOCOL_REFUSED in str(error) else FetchFailure.CUT_SHORT
     except StreamClosedError:
         return FetchFailure.CUT_SHORT

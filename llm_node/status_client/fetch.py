@@ -1,13 +1,9 @@
 """Fetches one document from a peer without joining its run. `llm-node status` and `llm-node plan --peer` use it.
 
-There are two clients. light_client.py uses py-libp2p, and is chosen if the extra `status` is installed and no relay is needed.
-Otherwise daemon_client.py uses the transport of the peers. Only the chosen one is imported: py-libp2p and hivemind define the
-same protobuf symbols and cannot be loaded into the same process.
+This file chooses the addresses and the error message. daemon_client.py makes each attempt.
 """
 
 import socket
-from collections.abc import Callable
-from importlib.util import find_spec
 
 from llm_node.status_client.fetch_request import FetchFailure, FetchRequest
 from llm_node.status_client.inquiry import Inquiry
@@ -20,8 +16,6 @@ from protocol.libp2p.without_torch import keep_torch_out
 from protocol.run.private_streams import NotInvitedError
 
 MAX_ASKED = 4
-
-_Client = Callable[[FetchRequest], bytes | FetchFailure]
 
 
 def fetch_status(inquiry: Inquiry, *, timeout_s: float = CONNECT_S) -> StatusDocument:
@@ -56,15 +50,13 @@ def fetch_frame(inquiry: Inquiry, protocol: str, *, what: str, max_bytes: int, t
         ProtocolError: the frame is longer than `max_bytes`.
     """
     errors: list[UserError] = []
-    attempts = _attempts(inquiry.addresses)[:MAX_ASKED]
-    needs_relays = any(is_relayed(address) for attempt in attempts for address in attempt)
-    for addresses in attempts:
+    for addresses in _attempts(inquiry.addresses)[:MAX_ASKED]:
         try:
             paths, peer = _paths_and_peer(addresses)
             request = FetchRequest(
                 paths=paths, peer=peer, inquiry=inquiry, protocol=protocol, max_bytes=max_bytes, timeout_s=timeout_s
             )
-            return _fetch(_client(needs_relays=needs_relays), request, address=addresses[0], what=what)
+            return _fetch(request, address=addresses[0], what=what)
         except NotInvitedError as error:
             remedy = "only members see this run, so use --peer with a valid invitation link, or --home of a member"
             errors.insert(0, UserError(f"{error.problem}; {remedy}"))
@@ -90,28 +82,20 @@ def _paths_and_peer(addresses: list[str]) -> tuple[list[str], PeerId]:
     return (paths if any(map(is_relayed, paths)) else [_resolve(path) for path in paths]), peer
 
 
-def _fetch(fetch: _Client, request: FetchRequest, *, address: str, what: str) -> bytes:
-    outcome = fetch(request)
+def _fetch(request: FetchRequest, *, address: str, what: str) -> bytes:
+    keep_torch_out()
+    from llm_node.status_client.daemon_client import fetch_with_p2pd
+
+    outcome = fetch_with_p2pd(request)
     if outcome is FetchFailure.CUT_SHORT:  # for instance, a busy peer's p2pd resets a new stream after 10 s
-        outcome = fetch(request)
+        outcome = fetch_with_p2pd(request)
     if isinstance(outcome, FetchFailure):
         raise UserError(outcome.value.format(address=address, what=what, timeout_s=request.timeout_s))
     return outcome
 
 
-def _client(*, needs_relays: bool) -> _Client:
-    if not needs_relays and find_spec("libp2p") is not None:
-        from llm_node.status_client.light_client import fetch_with_py_libp2p
-
-        return fetch_with_py_libp2p
-    keep_torch_out()
-    from llm_node.status_client.daemon_client import fetch_with_p2pd
-
-    return fetch_with_p2pd
-
-
 def _resolve(path: str) -> str:
-    """`path` with a host name replaced by its IP address, because py-libp2p cannot resolve names."""
+    """`path` with a host name replaced by its IP address, so that a misspelt name gets its own message."""
     if not path.startswith("/dns"):
         return path
     _, kind, host, tcp, port = path.split("/")

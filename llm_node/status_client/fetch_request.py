@@ -1,4 +1,4 @@
-"""What fetch.py asks of its two clients, and how they say that it has failed."""
+"""What fetch.py asks of daemon_client.py, and how an attempt can fail."""
 
 from dataclasses import dataclass
 from enum import Enum
@@ -6,16 +6,13 @@ from enum import Enum
 from llm_node.status_client.inquiry import Inquiry
 from protocol.identity import PeerId
 
-PROTOCOL_REFUSED = "protocols not supported"
-"""Part of the error of go-libp2p and py-libp2p if the peer has refused a stream. Other errors mean that the stream broke."""
-
 
 @dataclass(frozen=True, kw_only=True)
 class FetchRequest:
     """Open a private stream of `protocol` in the name of the inquiry's member, and read one frame of at most `max_bytes`."""
 
     paths: list[str]
-    """Where the peer is dialled, all at the same time. The light client gets only one, with an IP address and a TCP port."""
+    """Where the peer is dialled, all at the same time."""
     peer: PeerId
     inquiry: Inquiry
     protocol: str
@@ -38,7 +35,6 @@ class FetchFailure(Enum):
         "{address} cannot be reached, and its relay admits this command only with an invitation link; "
         "use --peer LINK, and check whether the peer is running"
     )
-    NOT_A_PEER = "{address} closed the connection; is it an llm-node peer?"
     OTHER_PEER = "another peer answers at {address}; ask for the current address"
     NOT_SERVED = "{address} answers but does not provide its {what}; is it an llm-node peer of this version?"
     CUT_SHORT = "{address} closed the connection before it had sent its whole {what}; try again"

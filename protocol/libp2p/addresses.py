@@ -1,6 +1,6 @@
 """Multiaddresses: TCP over IP or a host name, possibly through a relay, ending in a peer id.
 
-This file does not import hivemind, so the light client (llm_node/status_client/light_client.py) can use it.
+This file does not import hivemind, so commands can check an address without loading torch.
 """
 
 import errno

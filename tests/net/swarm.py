@@ -92,8 +92,8 @@ class RealSwarm:
         """Run one command to its end.
 
         Args:
-            arguments: command and options. `status` and `plan` run in a new interpreter, since py-libp2p cannot share
-                a process with hivemind. The other commands are forks.
+            arguments: command and options. `status` and `plan` run in a new interpreter, since they must work
+                without torch. The other commands are forks.
             python: options of the interpreter, for `status` and `plan`.
             program: see `Fork`.
         """

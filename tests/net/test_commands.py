@@ -6,7 +6,6 @@ mistakes that need no other process.
 
 import json
 import socket
-from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -23,12 +22,11 @@ STATUS = ("status", "--timeout=300")
 """A busy machine can miss the usual time limit."""
 
 
-FORBIDDEN = {"torch", "hivemind", "numpy", "tokenizers", "safetensors", "averaging", "kernels"}
-"""Packages that would make `llm-node status` slow, or that cannot share a process with py-libp2p."""
+FORBIDDEN = {"torch", "numpy", "tokenizers", "safetensors", "averaging", "kernels"}
+"""Packages that would make `llm-node status` slow."""
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(find_spec("libp2p") is None, reason="py-libp2p cannot be installed at present; see pyproject.toml")
 def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_packages(swarm: RealSwarm) -> None:
     bootstrap, trainers = swarm.bootstrap(), swarm.trainers(2)
     # Records with the first exchanges reach all peers only after a few seconds.
@@ -46,7 +44,7 @@ def test_a_bootstrap_node_can_be_asked_for_the_status_without_importing_slow_pac
     lines = done.stderr.splitlines()
     assert [line for line in lines if not line.startswith("import time:")] == []
     names = {line.rsplit("|", 1)[1].strip().split(".")[0] for line in lines}
-    assert "libp2p" in names
+    assert "hivemind" in names
     assert not names & FORBIDDEN
 
 

@@ -1,7 +1,6 @@
 """`llm-node status`: shows a run without joining it.
 
-This command must not load torch. Only llm_node/status_client/fetch.py may load hivemind, which cannot share
-a process with py-libp2p.
+This command must not load torch, which takes seconds.
 """
 
 from typing import Annotated

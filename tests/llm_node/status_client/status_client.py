@@ -1,7 +1,7 @@
 """A program that asks peers for their status.
 
 It reads lines with a JSON list of a timeout in seconds and addresses, and answers each with a list of outcomes. When its
-input is closed, it prints the slow packages that it has imported. The modules that its arguments name count as missing.
+input is closed, it prints the slow packages that it has imported.
 """
 
 import json
@@ -23,9 +23,8 @@ def ask(address: str, timeout_s: float) -> dict[str, object]:
 
 
 if __name__ == "__main__":
-    sys.modules.update(dict.fromkeys(sys.argv[1:]))  # type: ignore[arg-type]
     for line in sys.stdin:
         timeout_s, *addresses = json.loads(line)
         sys.stdout.write(json.dumps([ask(address, timeout_s) for address in addresses]) + "\n")
         sys.stdout.flush()
-    sys.stdout.write(json.dumps([name for name in ("torch", "hivemind", "numpy") if name in sys.modules]))
+    sys.stdout.write(json.dumps([name for name in ("torch", "numpy") if name in sys.modules]))
