@@ -28,6 +28,9 @@ _INNER_FIELDS = (
     "step_sequences",
     "steps_grow",
 )
+"""A new run chooses these itself, so they are written even if they have the manifest's default."""
+_OTHER_FIELDS = "lr", "lora_rank", "is_repeatable", "trained_tokens"
+"""These have an option, or follow from the data."""
 
 
 def training_config(manifest: Manifest, folder: Path | None, *, base: str) -> str:
@@ -108,7 +111,8 @@ def _manifest_options(manifest: Manifest) -> dict[str, Any]:
         "lr": inner.lr,
     }
     options = {key: value for key, value in options.items() if value}
-    settings |= {f"inner.{name}": getattr(inner, name) for name in _INNER_FIELDS}
+    changed = [name for name in inner.model_dump(exclude_defaults=True) if name not in _OTHER_FIELDS]
+    settings |= {f"inner.{name}": getattr(inner, name) for name in (*_INNER_FIELDS, *changed)}
     if state.seed or inner.is_repeatable:
         options["seed"] = state.seed
         settings |= {} if inner.is_repeatable else {"inner.is_repeatable": False}  # --seed would turn it on

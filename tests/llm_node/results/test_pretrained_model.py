@@ -28,7 +28,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def chat_model(folder: Path, family: str) -> Path:
-    """A model in fp32 that also stops at the tokens from 200 on."""
+    """A model in fp32 with end tokens that only its generation settings name."""
     publish(folder, family)
     (folder / "chat_template.jinja").write_text(TEMPLATE)
     ends = [0, *range(200, 215)]

@@ -4,6 +4,8 @@ import json
 import shutil
 from pathlib import Path
 
+import pyarrow
+import pyarrow.parquet
 import pytest
 
 from bootstrap.creation.run_length import RunLength
@@ -15,6 +17,7 @@ from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import load_trained
 from llm_node.results.training_settings import training_settings
 from model.data.questions import HeldoutQuestion
+from model.data.reading.options import ReadOptions
 from model.evaluate import LossSum
 from node.storage.home import Home
 from tests.bootstrap.creation.prepared import write_records
@@ -93,6 +96,19 @@ def test_another_model_gets_the_held_out_text_of_a_run_in_its_sequences(folder: 
     command = "evaluate", f"--home={folder / 'home'}", f"--model={tmp_path}", "--compare=other", "--json"
     merged, run = json.loads(done(*command))["data"][0]["results"]
     assert merged["loss"] == pytest.approx(run["loss"], abs=1e-5)
+
+
+@pytest.mark.slow
+def test_each_run_reads_the_data_by_its_own_rules(folder: Path, tmp_path: Path) -> None:
+    features = {"answer": {"names": ["Wrong.", "Fine."], "_type": "ClassLabel"}}
+    metadata = {"huggingface": json.dumps({"info": {"features": features}})}
+    table = pyarrow.table({"question": ["Zebra a"], "answer": [1]}, metadata=metadata)
+    pyarrow.parquet.write_table(table, data := tmp_path / "test.parquet")
+    started(tmp_path, name="old", model=str(folder / "base"), rank=2, reading=ReadOptions(version=1))
+    shutil.copytree(folder / "home" / "runs", tmp_path / "home" / "runs", dirs_exist_ok=True)
+    models = "--run=old", "--compare=good", f"--compare={folder / 'base'}"
+    done("evaluate", f"--home={tmp_path / 'home'}", *models, f"--data={data}", f"--predictions={tmp_path / 'out'}")
+    assert [json.loads(line)["expected"] for line in (tmp_path / "out").read_text().splitlines()] == ["1", "Fine.", "1"]
 
 
 @pytest.mark.slow
