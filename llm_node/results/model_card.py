@@ -147,7 +147,8 @@ def _settings(trained: TrainedModel) -> list[str]:
         "## Settings",
         "The run began with these settings. In a swarm, the batch size and the learning rate follow its size.",
         "\n".join(["| setting | value |", "|---|---|", *rows]),
-        f"`llm-node train --config {CONFIG_FILE}` repeats the run. That file leaves out folders and later amendments.",
+        f"The file {CONFIG_FILE} has the options of the run, without folders and later amendments. To repeat it:",
+        f"    llm-node train --config {CONFIG_FILE}",
     ]
 
 

@@ -33,7 +33,7 @@ _SCORES = TypeAdapter(list[StoredScore])
 
 
 def read_scores(folder: Path) -> list[StoredScore]:
-    """Those of the run in this folder; empty if their file is missing or damaged."""
+    """The scores of the run in this folder; empty if their file is missing or damaged."""
     with contextlib.suppress(OSError):
         path = folder / RunFile.SCORES
         return load_state(path, _SCORES.validate_json, consequence="these scores are forgotten", is_cache=True) or []
