@@ -9,7 +9,7 @@ may be too good.
 """
 
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
 from pathlib import Path
@@ -126,6 +126,31 @@ class Ancestors:
                 self._doubts.append(f"the data of its earlier {ancestor.name} was not complete in this home")
             if self._sharing is None and not candidates.are_all_untrained:
                 self._sharing = ancestor
+
+    def samples(
+        self, choose: Callable[[Iterable[Tokens]], list[Tokens]], tokenizer: Tokenizer
+    ) -> tuple[list[list[Tokens]], list[str]]:
+        """What `choose` takes from the shards of each ancestor, and why any ancestors are missing. The tokens of a sample
+        mean the same in `tokenizer`."""
+        samples = []
+        problems = [*self._doubts]
+        for ancestor in self._found:
+            manifest = ancestor.manifest
+            if manifest.shard_index is None:
+                problems.append(f"its earlier {ancestor.name} has trained on local data")
+                continue
+            try:
+                own = Tokenizer.of_run(blobs_of(ancestor.folder).read(manifest.tokenizer_blob), manifest.tokenizer)
+                sample = choose(_shards(ancestor))
+            except UserError:
+                problems.append(f"the data of its earlier {ancestor.name} was not complete in this home")
+                continue
+            texts = [without_mask(tokens).tolist() for tokens in sample]
+            if all(own.decode(ids, with_special=True) == tokenizer.decode(ids, with_special=True) for ids in texts):
+                samples.append(sample)
+            else:
+                problems.append(f"its earlier {ancestor.name} had another tokenizer")
+        return samples, problems
 
     def lineage(self, data: DataSpec) -> Lineage:
         """The lineage of the new run, which has this data."""

@@ -41,6 +41,7 @@ from bootstrap.creation.initial_adapters import (
     store_adapters,
 )
 from bootstrap.creation.lineage import write_lineage
+from bootstrap.creation.rehearsal_set import RehearsalMaker, check_can_keep_skills
 from bootstrap.creation.run_data import RunData
 from bootstrap.creation.run_length import RunLength, default_epochs, with_automatic_length
 from bootstrap.creation.run_request import RunRequest
@@ -112,6 +113,7 @@ def make_run(
     private: Path | None = None,
     home: Home | None = None,
     check_draft: Callable[[Drafts], None] | None = None,
+    device: str = "auto",
 ) -> Manifest:
     """Create and store the blobs of a run; returns its manifest, which is not signed yet.
 
@@ -120,6 +122,7 @@ def make_run(
         private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
         home: has the runs that have trained the model before, if it is one of our exports.
         check_draft: can refuse the run before any weights are downloaded.
+        device: runs the initial model, for `keep_skills`.
 
     Raises:
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
@@ -144,6 +147,12 @@ def make_run(
             chat_template = template or chat_template
             has_secret_prompt |= _has_secret_prompt(chat_template)
         tokenizer = Tokenizer(tokenizer_json, end_of_text=end_of_text, is_pretrained=folder is not None)
+        rehearsal = None
+        if request.keep_skills:
+            check_can_keep_skills(draft, chat_template=chat_template)
+            assert weights is not None
+            ancestors = Ancestors.of_model(home, base=weights, adapters=adapters.path if adapters else None)
+            rehearsal = RehearsalMaker(ancestors, tokenizer, data)
         if folder is None:  # little text gives a smaller vocabulary
             request = _with_overrides(request, {"model.vocab_size": tokenizer.vocab_size})
             draft = _draft(request, config, weights=None)
@@ -157,6 +166,7 @@ def make_run(
         if longest:
             earlier = draft.inner.sequence_tokens if weights and is_own_model(weights) else 0
             length = data.sequence_tokens(encoder, is_from_scratch=weights is None, earlier_tokens=earlier)
+            length = max(length, min(rehearsal.sequence_tokens, longest)) if rehearsal else length
             request = _with_overrides(request, {"inner.sequence_tokens": length})
             draft = _draft(request, config, weights=weights)
             # The context of a pretrained model is stored before the data, so it cannot grow any further.
@@ -219,6 +229,7 @@ def make_run(
             draft = with_automatic_length(draft, source_epochs=data.source_epochs)
         draft = fit_to_length(draft, fixed=request.overrides or {}, own_tokens=own_tokens)
         draft = with_pace(draft, fixed=request.overrides or {})
+        draft = rehearsal.add_to(draft, store, device=device) if rehearsal else draft
         _save_job(data, request, draft, private)
         _save_lineage(data, draft, private)
         return draft if draft.initial_state.files else with_initial_state(draft)

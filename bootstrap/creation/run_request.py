@@ -23,6 +23,7 @@ class RunRequest:
         train_on: see `DataSpec`.
         heldout_tokens: the size of the public held-out set; 0 chooses it from the size of the data.
         memorize: whether to hold nothing out, however large the data is (memorizing.py).
+        keep_skills: whether each step also rehearses what the initial model could do (rehearsal_set.py).
         overrides: manifest settings by dotted name (`inner.lr`), as given with `--set`.
         max_chars: use at most this many characters of each source; 0 means all.
         is_open: whether a bare address is enough to join.
@@ -43,6 +44,7 @@ class RunRequest:
     train_on: Literal["answers", "all"] = "answers"
     heldout_tokens: int = 0
     memorize: bool = False
+    keep_skills: bool = False
     seed: int = 0
     max_chars: int = 0
     is_open: bool = False

@@ -372,6 +372,15 @@ MemorizeOption = Annotated[
         "unless you set a length. Up to 20 short conversations are memorized without this option.",
     ),
 ]
+KeepSkillsOption = Annotated[
+    bool,
+    typer.Option(
+        "--keep-skills",
+        help="Keep a chat model's general skills, and the tasks of its earlier runs in this home. Each step also "
+        "rehearses the initial model's own answers, which takes more time. Leave it out if all answers should change, "
+        "as for a new style (docs/guides/objectives.md).",
+    ),
+]
 PrecisionOption = Annotated[
     Literal["auto", "fp32", "bf16", "fp16", "int8"],
     typer.Option(

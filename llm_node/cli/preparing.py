@@ -12,14 +12,20 @@ from protocol.run.manifest import Manifest
 
 
 def prepare_run(
-    request: RunRequest, home: Home, check_draft: Callable[[Drafts], None] | None = None
+    request: RunRequest, home: Home, check_draft: Callable[[Drafts], None] | None = None, *, device: str = "auto"
 ) -> tuple[Manifest, list[str], list[str]]:
     """Store the run's data in the home; returns its manifest, a report, and the warnings that end it. See `make_run`."""
     store = BlobStore(home.prepared)
     with progress_bar() as progress:
         data = run_data(request, progress)
         manifest = make_run(
-            request, store, data=data, private=home.organiser_folder(), home=home, check_draft=check_draft
+            request,
+            store,
+            data=data,
+            private=home.organiser_folder(),
+            home=home,
+            check_draft=check_draft,
+            device=device,
         )
     report = [
         *data_lines(manifest, data.results, store),

@@ -12,12 +12,15 @@ from kernels.threads import in_threads
 from model.architectures.layers.precision import Precision
 from model.architectures.transformer import trained_parameters
 from model.evaluate import LossSum
+from model.formats.rehearsal_file import read_rehearsal
 from model.training.choose_precision import late_compiling
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import initial_model, mapped_initial_model
+from model.training.keeping import KeepingObjective
 from model.training.memory_estimate import BUSY_GPU_TOKENS
 from model.training.mixed_precision import MixedPrecision
+from model.training.objective import Objective
 from model.training.offloading import OffloadedModel
 from model.training.optimizer import InnerOptimizer, optimizer_for_run
 from model.training.passes import Passes
@@ -54,10 +57,14 @@ class DeviceBackend:
         trained = [*trained_parameters(self.model).values()]
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
         self.graphs = Graphs(recipe.device, is_on=recipe.replays)
+        objective = Objective()
+        if rehearsal := read_rehearsal(manifest, store):
+            objective = KeepingObjective(rehearsal, device=recipe.device, has_noise=bool(recipe.noise))
         passes = Passes(
             self._on_device,
             mixed=MixedPrecision(recipe.device, recipe.precision),
             graphs=self.graphs,
+            objective=objective,
             one_pass=self._one_pass,
             may_compile=late_compiling(RecipeTrial.of_run(manifest, recipe.device), recipe),
         )

@@ -24,6 +24,7 @@ from model.data.local_data import read_local_data, split_local_data
 from model.data.packing import check_packing_cost, has_conversations
 from model.data.questions import MAX_QUESTIONS_BYTES
 from model.data.reading.options import DEFAULT_READING, ReadOptions
+from model.data.rehearsal import MAX_REHEARSAL_BYTES
 from model.data.sequence_length import length_limit
 from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
@@ -345,6 +346,8 @@ async def open_source(
         await read(BlobId(pretrained.blob), MAX_PRETRAINED_FILES_BYTES)
     if manifest.data.questions is not None:  # so that it can evaluate the model
         await read(BlobId(manifest.data.questions), MAX_QUESTIONS_BYTES)
+    if manifest.data.rehearsal is not None:
+        await read(BlobId(manifest.data.rehearsal), MAX_REHEARSAL_BYTES)
     heldout = _affordable_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest)
     if len(heldout) > manifest.data.heldout_tokens:
         raise UserError("this run's held-out set is larger than its manifest says; tell its organiser")

@@ -85,7 +85,8 @@ class LanguageModelManifest(Manifest):
     @property
     def blobs(self) -> list[str]:
         data = self.data
-        return [*filter(None, [self.tokenizer.blob, data.heldout, data.questions, data.index]), *super().blobs]
+        own = self.tokenizer.blob, data.heldout, data.questions, data.rehearsal, data.index
+        return [*filter(None, own), *super().blobs]
 
     @property
     def sequence_tokens(self) -> int:
@@ -173,6 +174,8 @@ class StagedManifest(LanguageModelManifest):
                 f"pipeline.stages {self.pipeline.stages} is more than the model's {self.model.num_layers} layers; "
                 "lower it"
             )
+        if self.data.rehearsal:
+            raise ValueError("data.rehearsal does not work with stages; remove it")
         if self.data.kind == "local":
             raise ValueError(
                 "--data local cannot be used with stages, because other peers could read the text from the activations; "

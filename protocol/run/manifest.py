@@ -233,6 +233,8 @@ class DataSpec(Section):
     """Number of held-out tokens."""
     questions: Hash | None = None
     """Merkle root of the held-out conversations as messages, with which the model is prompted; left out for plain text."""
+    rehearsal: Hash | None = None
+    """Merkle root of the conversations that each step rehearses, with the initial model's predictions (`--keep-skills`)."""
     memorizes: bool = False
     """Whether the model must learn every example. Then nothing is held out, and heldout is a sample of the training data,
     unless kind is local."""

@@ -27,6 +27,7 @@ from llm_node.cli.options import (
     HomeOption,
     HttpOption,
     KeepSecretsOption,
+    KeepSkillsOption,
     ListenOption,
     LoraOption,
     LrOption,
@@ -88,6 +89,7 @@ _LANGUAGE_OPTIONS = (
     "max_chars",
     "heldout_tokens",
     "memorize",
+    "keep_skills",
 )
 
 
@@ -136,6 +138,7 @@ def init(
         ),
     ] = None,
     memorize: MemorizeOption = False,
+    keep_skills: KeepSkillsOption = False,
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
@@ -214,6 +217,7 @@ def init(
         train_on=train_on,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
+        keep_skills=keep_skills,
         seed=seed,
         max_chars=max_chars,
         is_open=is_open,

@@ -26,6 +26,7 @@ from llm_node.cli.options import (
     HeldoutTokensOption,
     HomeOption,
     KeepSecretsOption,
+    KeepSkillsOption,
     LoraOption,
     LrOption,
     MaxEpochsOption,
@@ -92,6 +93,7 @@ def train(
     ] = None,
     name: Annotated[str, typer.Option("--name", help="Name of the run [default: that of the data]")] = "",
     memorize: MemorizeOption = False,
+    keep_skills: KeepSkillsOption = False,
     epochs: EpochsOption = None,
     tokens: TokensOption = None,
     days: DaysOption = None,
@@ -221,6 +223,7 @@ def train(
         heldout=heldout or None,
         heldout_tokens=heldout_tokens,
         memorize=memorize,
+        keep_skills=keep_skills,
         seed=seed or 0,
         reading=ReadOptions.parse(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets

@@ -131,7 +131,8 @@ class LocalRun:
         repeat_run(self.manifest.run_id)
 
     def _prepare(self, request: RunRequest) -> Manifest:
-        manifest, report, warnings = prepare_run(request, self._home, self._on_drafts)
+        device = self._peer.device if self._peer else "auto"
+        manifest, report, warnings = prepare_run(request, self._home, self._on_drafts, device=device)
         self.report = [*report, *warnings]
         return manifest
 

@@ -18,6 +18,7 @@ from torch import Tensor
 from kernels.frozen_matrix import SCALES_SUFFIX, FrozenMatrix
 from model.data.batches import num_targets
 from model.evaluate import LossSum
+from model.formats.rehearsal_file import read_rehearsal
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import unplaced_initial_model
 from model.training.optimizer import InnerOptimizer, optimizer_for_run
@@ -74,7 +75,9 @@ class ClusterBackend:
             compiles_layers=recipe.compiles_layers,
             uses_triton=recipe.uses_triton,
             replays=recipe.replays,
+            rehearsal=read_rehearsal(manifest, store),
         )
+        self._objective = plan.objective(torch.device("cpu"))
         cluster.load(plan)
         for name in weights:  # one at a time, because a converted copy of all may not fit into memory
             self._scatter({name: FrozenMatrix.named(model, name).dequantize(plan.stored_dtypes[name]).contiguous()})
@@ -92,7 +95,8 @@ class ClusterBackend:
         return self._cluster.place.num_ranks * (self.recipe.micro_batch_size or self._inner.step_sequences)
 
     def compute_gradient(self, sequences: Tensor, must_pause: Callable[[], bool]) -> Generator[None, None, Tensor]:
-        num_tokens = num_targets(sequences)
+        num_tokens = self._objective.count(sequences)
+        sequences = self._objective.begin_step(sequences)
         while True:
             summed_loss = 0.0
             self._cluster.run(RankModel.clear_gradient)

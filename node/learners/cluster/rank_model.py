@@ -18,11 +18,14 @@ from model.architectures.layers.precision import Precision
 from model.architectures.lora import use_int8
 from model.architectures.transformer import enable_activation_checkpointing
 from model.data.planning import Batch
+from model.data.rehearsal import Rehearsal
 from model.training.choose_precision import late_compiling
 from model.training.initial_model import model_shapes
+from model.training.keeping import KeepingObjective
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.mixed_precision import MixedPrecision
 from model.training.moments import State
+from model.training.objective import Objective
 from model.training.optimizer import InnerOptimizer
 from model.training.passes import Passes
 from model.training.recipe import Recipe
@@ -53,6 +56,10 @@ class RankPlan:
     compiles_layers: bool
     uses_triton: bool = False
     replays: bool = False
+    rehearsal: Rehearsal | None = None
+
+    def objective(self, device: torch.device) -> Objective:
+        return KeepingObjective(self.rehearsal, device=device) if self.rehearsal else Objective()
 
     def recipe(self, device: torch.device) -> Recipe:
         """What a rank's checks need to know."""
@@ -89,7 +96,12 @@ class RankModel(ABC):
         trial = replace(RecipeTrial.of_run(plan.manifest, device), base_bits=16)  # ranks get dequantized weights
         may_compile = late_compiling(trial, plan.recipe(device))
         self._passes = Passes(
-            self._model, mixed=self._mixed, graphs=self._graphs, summed_loss=self._summed_loss, may_compile=may_compile
+            self._model,
+            mixed=self._mixed,
+            graphs=self._graphs,
+            objective=plan.objective(device),
+            summed_loss=self._summed_loss,
+            may_compile=may_compile,
         )
         self.reset_optimizer()
 

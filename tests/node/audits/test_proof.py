@@ -9,12 +9,15 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG
 from kernels import lattice
+from model.data.rehearsal import NUM_LIKELIEST, Rehearsal
+from model.formats.rehearsal_file import encode_rehearsal
 from node.audits.proof import AuditModel, area_under_curve, audited_span, encode_proof, evidence_of
 from protocol.errors import ProtocolError
 from protocol.run.sizes import exchange_plan
 from tests.averaging.replicas import noise
-from tests.node.learners.learners import batches_of, learner_of, step
-from tests.node.runs import Run
+from tests.node.learners.cluster.clusters import learner_on
+from tests.node.learners.learners import batches_of, step
+from tests.node.runs import Run, changed
 
 pytestmark = pytest.mark.slow
 
@@ -41,9 +44,13 @@ class Trained:
 
 @pytest.fixture(scope="module")
 def claims(audited_run: Run) -> list[Trained]:
+    return claims_in(audited_run)
+
+
+def claims_in(run: Run) -> list[Trained]:
     """Claims that follow each other. The auditor has the weights from before all of them."""
-    manifest, store = audited_run[0].manifest, audited_run[1]
-    volunteer, auditor = (learner_of(manifest, store) for _ in range(2))
+    manifest, store = run[0].manifest, run[1]
+    volunteer, auditor = (learner_on(None, run) for _ in range(2))
     batches = batches_of(manifest, store)
     for _ in range(15):
         step(volunteer, batches)
@@ -64,6 +71,20 @@ def claims(audited_run: Run) -> list[Trained]:
 def test_a_peer_that_has_trained_passes_whatever_the_size_of_its_steps(claims: list[Trained], scale: float) -> None:
     evidence = [claim.evidence(encode_proof(scale * claim.progress)) for claim in claims]
     assert min(evidence) > 0.0
+    assert sum(evidence) > 2 * REPUTATION.evidence_to_pass
+
+
+def test_a_peer_that_also_keeps_skills_passes(audited_run: Run) -> None:
+    """The rehearsed predictions are random, so they disturb training more than those of a real model."""
+    dice = torch.Generator().manual_seed(0)
+    tokens = torch.randint(300, (16, 16), generator=dice, dtype=torch.int32)
+    tokens[:, :8] = ~tokens[:, :8]
+    likeliest = (3 * torch.randn(16 * 8, 300, generator=dice)).softmax(dim=1).topk(NUM_LIKELIEST)
+    rehearsal = Rehearsal(
+        general=[*tokens.numpy()], earlier=[], ids=likeliest.indices.int(), probabilities=likeliest.values
+    )
+    claims = claims_in(changed(audited_run, data__rehearsal=audited_run[1].put(encode_rehearsal(rehearsal))))
+    evidence = [claim.evidence(encode_proof(claim.progress)) for claim in claims]
     assert sum(evidence) > 2 * REPUTATION.evidence_to_pass
 
 

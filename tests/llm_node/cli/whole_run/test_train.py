@@ -56,7 +56,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
         link = InvitationLink(run=run.manifest.run_id, addresses=[address], ticket=ticket)
         return Mock(fields={"addresses": [], "link": link.encode()})
 
-    def prepare(_request: object, home: Home, _check: object) -> tuple[Manifest, list[str], list[str]]:
+    def prepare(_request: object, home: Home, _check: object, **_device: str) -> tuple[Manifest, list[str], list[str]]:
         organiser = Identity.load_or_create(home.identity).peer_id
         return planned_run("1m").model_copy(update={"organiser": organiser, "name": request(tmp_path).name}), [], []
 
@@ -213,7 +213,7 @@ def test_a_run_that_goes_on_after_its_end_keeps_its_finished_export(tmp_path: Pa
 def test_the_bootstrap_node_starts_while_the_run_is_prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     mocked: Any = vars(train)["prepare_run"]
 
-    def prepare(run_request: object, home: Home, on_drafts: Callable[[object], None]) -> object:
+    def prepare(run_request: object, home: Home, on_drafts: Callable[[object], None], **_device: str) -> object:
         on_drafts(lambda _: planned_run("1m"))
         assert child.called
         assert not child.return_value.send_last_argument.called

@@ -3,6 +3,7 @@
 import os
 import signal
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -13,6 +14,7 @@ from torch import distributed as dist
 from averaging.rule.slice import RemoteUpdate
 from model.architectures.layers.precision import Precision
 from model.architectures.wrapped.wrapped_model import WrappedModel
+from model.formats.rehearsal_file import encode_rehearsal, read_rehearsal
 from model.training.memory_optimizations import MemoryOptimizations
 from model.training.passes import PASSES_BEFORE_COMPILING
 from node.learners.cluster.commands import Cluster
@@ -21,11 +23,12 @@ from node.learners.cluster.sharded_model import ShardedModel
 from protocol.helpers.child_process import Child
 from tests.families.table import FAMILIES
 from tests.model.architectures.wrapped.families import publish, run_of, trials_in_this_process
+from tests.model.training.keeping_runs import keeping_run
 from tests.node.learners.cluster import local_rank
 from tests.node.learners.cluster.clusters import assert_same_state, cluster_of, learner_on, other_ranks, train
 from tests.node.learners.learners import batch_size_of, batches_of, step, weights_of
 from tests.node.pretrained import run_from
-from tests.node.runs import Run, in_slices, tiny_run, write_conversations
+from tests.node.runs import Run, changed, in_slices, tiny_run, write_conversations
 from tests.protocol.samples import identity
 
 pytestmark = [pytest.mark.net, pytest.mark.slow]
@@ -91,6 +94,15 @@ def test_each_trained_token_counts_the_same_on_all_ranks(two: Cluster, tmp_path:
     chats = write_conversations(tmp_path / "chats.jsonl")
     run = tiny_run(tmp_path, data=chats, inner__lr=LR, inner__sequence_tokens=48, inner__step_sequences=3)
     assert_trains_like_one(two, run, is_sharded=is_sharded)
+
+
+def test_the_ranks_keep_skills_like_one_process(two: Cluster, tmp_path: Path) -> None:
+    """With the model's true predictions, the first gradient would be a rounding error, which AdamW enlarges."""
+    run = keeping_run(tmp_path, inner__lr=LR)
+    rehearsal = read_rehearsal(run[0].manifest, run[1])
+    assert rehearsal
+    other = replace(rehearsal, probabilities=rehearsal.probabilities.flip(1))
+    assert_trains_like_one(two, changed(run, data__rehearsal=run[1].put(encode_rehearsal(other))), is_sharded=True)
 
 
 @pytest.mark.parametrize("family", ["lfm2", "qwen3_5"])
