@@ -44,12 +44,14 @@ class GeneralAnswers:
         is_complete: false if it ran out of time. Then the other fields mean nothing.
         lost: the first questions that only the initial model answers correctly. Empty unless `are_mostly_wrong`.
         has_timed_out: whether the initial model ran out of time, so that `lost` may be incomplete.
+        could_keep_skills: whether `--keep-skills` is a remedy that the run has not used.
     """
 
     num_correct: int
     is_complete: bool = True
     lost: Sequence[Example] = ()
     has_timed_out: bool = False
+    could_keep_skills: bool = True
 
     @property
     def are_mostly_wrong(self) -> bool:
@@ -79,6 +81,7 @@ class GeneralQuiz:
             if (prompt := prompter.prompt([{"role": "user", "content": question}]))
         }
         self._before: dict[str, Query] = {}
+        self._could_keep_skills = is_asked and not (manifest.data.rehearsal or manifest.stages)
         self._known_before: set[str] = set()
         self.for_trained = [*self._after.values()]
 
@@ -112,6 +115,7 @@ class GeneralQuiz:
             is_complete=not any(after.is_late for after in self.for_trained),
             lost=lost[:_MIN_LOST],
             has_timed_out=any(before.is_late for before in self._before.values()),
+            could_keep_skills=self._could_keep_skills,
         )
 
 

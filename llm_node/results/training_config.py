@@ -104,6 +104,7 @@ def _manifest_options(manifest: Manifest) -> dict[str, Any]:
         "base-bits": inner.lora_rank and state.stored_bits,
         "stages": len(manifest.stages),
         "memorize": manifest.memorizes,
+        "keep-skills": bool(manifest.data.rehearsal),
         "train-on": "all" * (manifest.data.train_on == "all"),
         "tokens": sync.total_tokens,
         "epochs": sync.total_epochs,

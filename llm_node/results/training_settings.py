@@ -23,7 +23,7 @@ def training_settings(manifest: Manifest) -> dict[str, str]:
         "model": (pretrained and pretrained.name) or model,
         "starts from": _start(manifest),
         "data": _data(manifest),
-        "method": method,
+        "method": method + ", keeping skills" * bool(manifest.data.rehearsal),
         "length": _length(manifest),
         "optimizer": inner.optimizer,
         "learning rate": f"{inner.lr:.3g}",

@@ -18,6 +18,7 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
 
     friend                 1.6 epochs of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
                            has one core, and the base in its cache; the fields are those of the benchmark `clock`
+    keep_MODEL_TASK        a `plain` run, and one `keeping` skills, on the first examples of a task (finetune_runs/keeping.py)
     tutorial               the fractions of new questions about its name, and of ten general questions, that it answers correctly
 
 These rows are not timed, so they run side by side, with one thread each:
@@ -38,6 +39,7 @@ from tests import ROOT
 from tests.benchmarks.finetune_runs import sweeps
 from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
 from tests.benchmarks.finetune_runs.friend import with_friend
+from tests.benchmarks.finetune_runs.keeping import with_and_without
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.results import Figures, Results
 
@@ -53,6 +55,11 @@ COMPARISONS = {
     "1700m_one_epoch": FineTune(LARGE, "bank6", epochs=1),
     "1700m_little_memory": FineTune(LARGE, "bank6", epochs=1, has_little_memory=True),
     "granite_bank6": FineTune(EXPERTS, "bank6"),
+}
+KEEPING = {
+    f"keep_{name}_{task}": FineTune(model, task)
+    for name, model in {"135m": SMALL, "older_135m": "HuggingFaceTB/SmolLM-135M-Instruct"}.items()
+    for task in ("bank6", "extract")
 }
 SEARCHES = {f"rates_{name}": run for name, run in COMPARISONS.items() if not run.has_little_memory}
 SWEEPS: dict[str, Callable[[Path], Figures]] = {
@@ -105,7 +112,7 @@ def _means(runs: Sequence[Figures]) -> Figures:
 
 def main() -> None:
     parser = arguments_for(__doc__)
-    usual = [*COMPARISONS, "friend", "tutorial", *SWEEPS]
+    usual = [*COMPARISONS, *KEEPING, "friend", "tutorial", *SWEEPS]
     parser.add_argument(
         "--data", type=Path, default=ROOT / "build" / "tasks", help="a folder with one folder for each task"
     )
@@ -120,6 +127,7 @@ def main() -> None:
     rows: dict[str, Callable[[], Figures]] = {
         **{name: partial(search_rates, name, tasks, results) for name in SEARCHES},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
+        **{name: partial(with_and_without, run, tasks) for name, run in KEEPING.items()},
         "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1.6), tasks, num_seeds=arguments.repeats),
         "tutorial": partial(tutorial, SMALL),
     }

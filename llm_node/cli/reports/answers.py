@@ -122,10 +122,13 @@ def forgetting_lines(answers: GeneralAnswers | None) -> list[str]:
         ]
     if not answers.has_forgotten:
         return [count + "; the initial model was hardly better" * answers.are_mostly_wrong]
+    remedy = "Use it only for that task, and the initial model for everything else"
+    if answers.could_keep_skills:
+        remedy = "Use it only for that task, or train again with --keep-skills"
     return [
         count,
         *example_lines(answers.lost[0]),
         "",
         "warning: The model has forgotten how to answer general questions. This is usual after training on one narrow "
-        "task. Use it only for that task, and the initial model for everything else.",
+        f"task. {remedy}.",
     ]

@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -47,8 +47,8 @@ class FineTune:
         return options + [f"--memory={LITTLE_MEMORY_GIB}"] * self.has_little_memory
 
 
-def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, module: str = "llm_node") -> Figures:
-    """`train` with its defaults, but for these options. The other arguments are those of `Command`."""
+def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, module: str = "llm_node", judge: Callable[..., Figures] | None = None) -> Figures:
+    """`train` with its defaults, but for these options. `judge` replaces `judged`. The other arguments are those of `Command`."""
     download(run.model)
     with tempfile.TemporaryDirectory(prefix="finetune-") as place:
         folder = Path(place)
@@ -72,7 +72,7 @@ def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, mo
             "precision": started["precision"],
             "evaluation_fraction": round(time_s["evaluation"] / sum(time_s.values()), 3),
             "training_loss": round(statistics.fmean(step["loss"] for step in steps[-_LAST_STEPS:]), 4),
-            **judged(folder / "model", tasks / run.task, one_thread=one_thread),
+            **(judge or judged)(folder / "model", tasks / run.task, one_thread=one_thread),
         }
 
 
@@ -99,7 +99,7 @@ def rival(run: FineTune, tasks: Path, *, rate: float, seed: int) -> Figures:
         arguments = [download(run.model), tasks / run.task, output, f"--rate={rate}", f"--seed={seed}"]
         arguments += [f"--epochs={run.epochs or 3}", *["--in-4-bits"] * run.has_little_memory]
         started_s = time.time()
-        figures = _last_line_of("rival", arguments, meter)
+        figures = last_line_of("rival", arguments, meter)
         return {
             "training_s": figures["training_s"],
             "export_s": round(figures["exported_at_s"] - started_s, 1),
@@ -112,10 +112,10 @@ def rival(run: FineTune, tasks: Path, *, rate: float, seed: int) -> Figures:
 
 def judged(model: Path, task: Path, *, one_thread: bool = False) -> Figures:
     """The accuracy and the loss on the task's test set."""
-    return _last_line_of("judge", [model, task], MachineMeter(), one_thread=one_thread)
+    return last_line_of("judge", [model, task], MachineMeter(), one_thread=one_thread)
 
 
-def _last_line_of(
+def last_line_of(
     module: str, arguments: Sequence[object], meter: MachineMeter, *, one_thread: bool = False
 ) -> Figures:
     command = [sys.executable, "-m", f"{__package__}.{module}", *map(str, arguments)]

@@ -101,7 +101,16 @@ def test_only_a_large_loss_gives_a_warning(
     knowing(before, after)
     lines = forgetting_lines(ask_general_questions(replace(trained, round=0), trained))
     assert lines[0] == f"General questions: {line}"
-    assert lines[-1].startswith("warning:") == is_warned
+    assert lines[-1].startswith("warning:") == ("train again with --keep-skills" in lines[-1]) == is_warned
+
+
+def test_a_run_that_has_kept_skills_is_not_told_to_do_so(trained: TrainedModel, knowing: Knowing) -> None:
+    knowing(range(10), ())
+    data = trained.manifest.data.model_copy(update={"rehearsal": "0" * 64})
+    trained = replace(trained, manifest=trained.manifest.model_copy(update={"data": data}))
+    warning = forgetting_lines(ask_general_questions(replace(trained, round=0), trained))[-1]
+    assert warning.startswith("warning:")
+    assert "--keep-skills" not in warning
 
 
 def test_a_tiny_model_is_not_asked(trained: TrainedModel, monkeypatch: pytest.MonkeyPatch) -> None:
