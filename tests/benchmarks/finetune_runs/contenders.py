@@ -47,7 +47,14 @@ class FineTune:
         return options + [f"--memory={LITTLE_MEMORY_GIB}"] * self.has_little_memory
 
 
-def ours(run: FineTune, tasks: Path, *options: str, one_thread: bool = False, module: str = "llm_node", judge: Callable[..., Figures] | None = None) -> Figures:
+def ours(
+    run: FineTune,
+    tasks: Path,
+    *options: str,
+    one_thread: bool = False,
+    module: str = "llm_node",
+    judge: Callable[..., Figures] | None = None,
+) -> Figures:
     """`train` with its defaults, but for these options. `judge` replaces `judged`. The other arguments are those of `Command`."""
     download(run.model)
     with tempfile.TemporaryDirectory(prefix="finetune-") as place:
@@ -115,9 +122,7 @@ def judged(model: Path, task: Path, *, one_thread: bool = False) -> Figures:
     return last_line_of("judge", [model, task], MachineMeter(), one_thread=one_thread)
 
 
-def last_line_of(
-    module: str, arguments: Sequence[object], meter: MachineMeter, *, one_thread: bool = False
-) -> Figures:
+def last_line_of(module: str, arguments: Sequence[object], meter: MachineMeter, *, one_thread: bool = False) -> Figures:
     command = [sys.executable, "-m", f"{__package__}.{module}", *map(str, arguments)]
     variables = os.environ | {"HF_HUB_OFFLINE": "1"} | ({"OMP_NUM_THREADS": "1"} if one_thread else {})
     with subprocess.Popen(command, cwd=ROOT, env=variables, stdout=subprocess.PIPE) as process:

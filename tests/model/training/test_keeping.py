@@ -45,7 +45,7 @@ def rehearsal_of(run: Run) -> Rehearsal:
 
 
 def log_probabilities(model: Any, tokens: Tokens) -> Tensor:
-    """Those of a model of transformers at the trained positions, [N, V]."""
+    """The predictions [N, V] of a model of transformers at the trained positions."""
     logits: Tensor = model(torch.tensor(without_mask(tokens[None, :-1])).long(), use_cache=False).logits
     return logits[0, torch.tensor(tokens[1:] >= 0)].log_softmax(dim=1)
 
