@@ -57,6 +57,7 @@ WITHHELD_TEXT = (
     "The data has possible secrets, so no other machine can join yet, even with a link. If all members may read them, run "
     "`llm-node amend --share-secrets`"
 )
+ONLY_OWN_LINKS = "This run admits only its own invitation links, and they open no other run"
 _MIN_SUFFIX_CHARS = 6
 
 
@@ -164,7 +165,7 @@ class Controls:
             )
         if self.manifest.is_open:
             return "This run admits everybody who knows its address"
-        return "This run admits only its own invitation links, and they open no other run"
+        return ONLY_OWN_LINKS
 
     def share_secrets(self) -> None:
         """Agree that members, mirrors and model cards get the run's data with its possible secrets."""

@@ -102,9 +102,18 @@ def losses_text(
 
 
 def done_text(fraction: float | None) -> str:
-    """The progress as text, such as "34 % done"; empty for a run without an end. It is rounded down, so that
-    100 % means the end."""
-    return "" if fraction is None else f"{int(100 * fraction)} % done"
+    """The progress as text, such as "34 % done"; empty for a run without an end. It is rounded down, and never
+    100 %, because the run goes on after its training."""
+    if fraction is None:
+        return ""
+    return f"{int(100 * fraction)} % done" if fraction < 1.0 else "training is done"
+
+
+def left_text(left_s: float, *, done_fraction: float | None) -> str:
+    """The time until a run has its final model. After the training, that is the time for measuring and agreeing."""
+    if done_fraction is not None and done_fraction >= 1.0:
+        return f"final model in about {duration(left_s)}"
+    return f"about {duration(left_s)} left"
 
 
 def speed_text(per_s: float) -> str:

@@ -41,6 +41,7 @@ from model.data.trained_before import HeldoutCandidates
 from node.storage.layout import private_text_file
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
+from protocol.helpers.routine_lines import Routine
 from protocol.helpers.safe_text import escaped
 from protocol.helpers.state_files import read_state, write_state
 from protocol.identity import BlobId
@@ -414,7 +415,9 @@ class RunData:
     def _memorizing_lines(self, draft: Manifest, train_tokens: int) -> list[str]:
         if not draft.memorizes:
             is_advised = draft.is_fine_tuning and train_tokens <= MAX_ADVISED_TOKENS and not self._is_heldout_asked
-            return ["If the model must learn every example, as in a list of facts, add --memorize"] * is_advised
+            return [
+                Routine("If the model must learn every example, as in a list of facts, add --memorize")
+            ] * is_advised
         plan = "The data is too small to hold any out, so the model will memorize it"
         if self._is_memorizing_asked:
             plan = "The model will memorize the data"
@@ -471,7 +474,7 @@ class RunData:
                 f'"{escaped(example, _EXAMPLE_CHARS)}"). The held-out loss may look too good; remove the repetitions, or '
                 "name separate data with --heldout"
             )
-        return lines or ["Overlap: none found between training and held-out data"]
+        return lines or [Routine("Overlap: none found between training and held-out data")]
 
     def _totals_line(self, draft: Manifest, train_tokens: int, held: Sequence[HeldoutPart]) -> str:
         counts = [result.counts for result in self.results]

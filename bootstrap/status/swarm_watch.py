@@ -13,7 +13,8 @@ from node.status.next_step import next_step
 from node.status.notices import harm_notice
 from node.status.sites import site_line, suggests_revoking, wait_text
 from node.status.status_node import StatusNode
-from node.units import done_text, duration, losses_text, speed_text
+from node.units import done_text, left_text, losses_text, speed_text
+from protocol.run.invitations import is_organisers_peer
 
 
 class _Warning(NamedTuple):
@@ -46,6 +47,8 @@ class SwarmWatch:
         self._last: tuple[object, ...] = ()
         self._logged: tuple[int, str] | None = None
         self._progress_due_s = math.inf
+        self._own_peers: set[str] = set()
+        """The peer of `train`, which needs no download of the final model."""
         self._missing_text = ""
         self._num_polls = Counter[NoticeKind]()
         """For how many polls each kind of notice has been shown."""
@@ -68,7 +71,9 @@ class SwarmWatch:
             swarm.ending,
             swarm.awaited_sites,
         )
-        has_trainers = any(map(_needs_final_model, status.peers))
+        records = self._node.directory.all_records.values()
+        self._own_peers |= {record.machine for record in records if is_organisers_peer(record.certificate)}
+        has_trainers = any(_needs_final_model(peer) for peer in status.peers if peer.peer not in self._own_peers)
         if (state, has_trainers) != self._last:
             self._last = (state, has_trainers)
             self._report_swarm(swarm, status.run, has_trainers=has_trainers)
@@ -172,7 +177,7 @@ def _swarm_text(swarm: SwarmStatus, run: RunStatus) -> str:
         f"waiting for {', '.join(swarm.awaited_sites)}" * bool(swarm.awaited_sites),
         "diverged" * swarm.has_diverged,
         done_text(swarm.done_fraction),
-        f"about {duration(swarm.run_left_s)} left" if swarm.training and swarm.run_left_s else "",
+        left_text(swarm.run_left_s, done_fraction=swarm.done_fraction) if swarm.training and swarm.run_left_s else "",
         losses_text(
             swarm.train_loss, swarm.heldout_loss, heldout_round=swarm.heldout_round, evaluation_set=run.evaluation_set
         ),

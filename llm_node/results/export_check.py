@@ -40,6 +40,7 @@ from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
 from node.storage.home import blobs_of
 from protocol.errors import UserError, is_out_of_memory, one_line
+from protocol.helpers.routine_lines import Routine
 from protocol.helpers.safe_text import printable
 
 MAX_LOSS_INCREASE = 0.02
@@ -120,7 +121,7 @@ def export_and_check(
         names = export_model(trained, folder, options, warn=warnings.append, on_progress=on_progress)
     precision = options.quantize or options.dtype
     try:
-        say("Measuring the written model; Ctrl-C skips this")
+        say(Routine("Measuring the written model; Ctrl-C skips this"))
         prompted, differences = (trained, []) if options.format == "gguf" else as_loaded(trained, folder)
         warnings += differences
         exported = read_export(prompted, folder, options)

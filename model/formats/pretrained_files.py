@@ -17,6 +17,7 @@ import msgpack
 
 from model.architectures.wrapped.safe_settings import SETTINGS_FILES, allowed_settings, is_vocabulary
 from protocol.errors import DataError
+from protocol.helpers.routine_lines import Routine
 from protocol.helpers.safe_text import escaped, without_controls
 
 CARD_FILE = "README.md"
@@ -102,7 +103,9 @@ class PretrainedFiles:
                 if dropped or not kept or _repeats_keys(data):
                     files[name] = json_file(kept)
                 if dropped:
-                    notes.append(f"Left out of {name}, because the key or its value is not known: {_listed(dropped)}")
+                    notes.append(
+                        Routine(f"Left out of {name}, because the key or its value is not known: {_listed(dropped)}")
+                    )
             elif name in _TOKEN_MAPS and not is_vocabulary(_parse(data, _MAX_VOCABULARY_BYTES)):
                 del files[name]
                 notes.append(f"Left out {name}, because it is damaged or too long")

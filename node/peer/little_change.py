@@ -1,7 +1,7 @@
 """Judges whether a finished run has taught its language model anything."""
 
 from node.units import loss_text
-from protocol.run.loss_scale import MEMORIZED_LOSS
+from protocol.run.loss_scale import MEMORIZED_LOSS, loss_tolerance
 from protocol.run.manifest import Manifest
 from protocol.run.records import EarlierWeights
 
@@ -36,6 +36,11 @@ def worse_model_warning(manifest: Manifest) -> str:
     )
 
 
+def is_worse(*, before: float | None, after: float | None) -> bool:
+    """Whether both losses are known, and training has raised the loss. That also counts if it is still very low."""
+    return before is not None and after is not None and after > before + loss_tolerance(before)
+
+
 def little_change_warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int = 0) -> str:
     """A sentence with the remedy if the run has hardly improved the model; otherwise empty.
 
@@ -43,7 +48,7 @@ def little_change_warning(manifest: Manifest, *, before: float | None, after: fl
         before, after: the held-out loss of the initial and of the final weights; None if it is unknown.
         num_steps: see `Ledger.num_steps`; 0 if it is unknown.
     """
-    if before is not None and after is not None and after > max((1 + MIN_LOSS_DECREASE) * before, MEMORIZED_LOSS):
+    if is_worse(before=before, after=after):
         return worse_model_warning(manifest)
     warning = _warning(manifest, before=before, after=after, num_steps=num_steps)
     return f"{warning} {MEMORIZE_REMEDY}." if warning and may_need_memorizing(manifest) else warning
@@ -74,6 +79,6 @@ def _warning(manifest: Manifest, *, before: float | None, after: float | None, n
     if after <= (1 - MIN_LOSS_DECREASE) * before:
         return ""
     return (
-        f"The run has hardly changed the model: the held-out loss moved by less than {100 * MIN_LOSS_DECREASE:.0f} %; train "
+        f"The held-out loss has hardly changed, from {loss_text(before)} to {loss_text(after)}; train "
         f"again with {longer}, an inner.lr above {manifest.inner.lr:g}, or data that the model does not know yet."
     )

@@ -284,24 +284,24 @@ class Participant(ABC):
             if self.lifecycle.advance(Trigger.EXCLUDED):
                 self._exclusion = error
             return
+        organiser_has = "You have" if self._options.is_organisers_own else "The organiser has"
         if not same_history(control, self.session.announcement):
             if self.lifecycle.advance(Trigger.ROLLED_BACK):
                 round = control.reached_round
-                text = f"The organiser has rolled the run back; continuing from the model of round {round}"
+                text = f"{organiser_has} rolled the run back; continuing from the model of round {round}"
                 events.info("rollback", text, round=round)
         elif control.last_round != self._last_round:
             self._last_round = control.last_round
             if control.last_round:
-                text = (
-                    f"The organiser ends the run after {control.last_round} rounds; the learning rate decays until then"
-                )
+                text = f"{organiser_has} set the run to end after {control.last_round} rounds; the learning rate decays until then"
                 events.info("end_announced", text, total_rounds=control.last_round)
         elif self.session.run.facts.data_end_round != self._data_end_round:
+            is_known = self._data_end_round > 0
             self._data_end_round = self.session.run.facts.data_end_round
             if self._data_end_round:
-                total = self.session.run.facts.total_rounds
-                text = f"The swarm has reached the length of this run; it ends after {total} round{'s' * (total != 1)}"
-                events.info("length_reached", text, total_rounds=total)
+                # The text has no number of rounds, because a peer may still propose a smaller one.
+                text = "" if is_known else "The run has reached its length, and is finishing"
+                events.info("length_reached", text, total_rounds=self.session.run.facts.total_rounds)
 
     def _exceeds_privacy(self) -> bool:
         """Whether the run needs steps that this peer may not take. If it is about to end, the peer stays for the final model."""

@@ -81,7 +81,9 @@ class HeldoutEvaluation:
 
     async def measure_first(self) -> None:
         """Measure the loss of the loaded weights, before this peer's first step and after a rollback."""
-        is_untrained = not (self._state.round or self._state.tokens or self._run.facts.control.approved)
+        facts = self._run.facts
+        has_steps = self._state.tokens or facts.trained.num_steps  # adopted weights have those of other peers
+        is_untrained = not (self._state.round or has_steps or facts.control.approved)
         await self.measure(min(self._state.loaded_round, self._state.round))
         if is_untrained:
             self._progress.initial_loss = self._progress.heldout_loss

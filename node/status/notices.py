@@ -109,12 +109,12 @@ def _amend_tokens(tokens: float) -> str:
     return f"`llm-node amend --tokens {rounded}`"
 
 
-def divergence_notice(manifest: Manifest) -> Notice:
-    """The notice of a run in which most trusted peers have diverged."""
+def divergence_notice(manifest: Manifest, *, has_others: bool) -> Notice:
+    """The notice of a run in which most trusted peers have diverged. `has_others` is False if one peer has trained alone."""
+    condition = "If an attack or a faulty peer was the cause, " * has_others
     return notice(
         "diverged",
-        f"The run has diverged. {divergence_remedy(manifest)}. If an attack or a faulty peer was the cause, "
-        "`llm-node rollback` returns to a good checkpoint.",
+        f"The run has diverged. {divergence_remedy(manifest)}. {condition}`llm-node rollback` returns to a good checkpoint.",
     )
 
 

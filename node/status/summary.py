@@ -473,7 +473,8 @@ class _DocumentBuilder:
     def _notices(self, swarm: SwarmStatus, invitations: list[InvitationStatus], curve: Curve) -> list[Notice]:
         manifest = self._manifest
         control = self._facts.control
-        found = [divergence_notice(manifest)] if swarm.has_diverged else []
+        has_others = swarm.peers > 1 or swarm.exchanges_ok > 0
+        found = [divergence_notice(manifest, has_others=has_others)] if swarm.has_diverged else []
         if swarm.attendance is not None:
             found.append(attendance_notice(swarm.attendance))
         elif swarm.ending is None and not 0 < self._facts.total_rounds <= self._round:

@@ -10,6 +10,7 @@ from protocol.run.run_facts import RunFacts
 MAX_REPORTED = 5
 """A node that starts, or was offline, reports only the newest amendments, and the newest length."""
 _LENGTH = "The length is now"
+AUTOMATIC_PACE = " (automatic pace)"
 
 
 def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int, str]]:
@@ -20,7 +21,7 @@ def describe_amendments(manifest: Manifest, control: Control) -> list[tuple[int,
     found = [(change.from_round, f"The peak learning rate is {change.lr:g}") for change in control.rate_changes]
     if control.pace_changes:
         round_s = RoundTimes(manifest.sync, control.pace_changes).newest_s
-        text = f"Rounds last {round(round_s, 1):g} s" + " (automatic pace)" * control.has_automatic_pace(manifest)
+        text = f"Rounds last {round(round_s, 1):g} s" + AUTOMATIC_PACE * control.has_automatic_pace(manifest)
         found.append((control.pace_changes[-1].from_round, text))
     for change in control.length_changes:
         time = duration(change.total_s)
@@ -50,5 +51,6 @@ class AmendmentWatch:
         new = [entry for entry in amendments if entry not in self._known]
         lengths = [entry for entry in new if entry[1].startswith(_LENGTH)]  # `join` may have printed an older one
         for from_round, text in [entry for entry in new if entry in new[-MAX_REPORTED:] + lengths[-1:]]:
-            self._events.info("amended", f"Amended from round {from_round}: {text}", round=from_round, change=text)
+            # The text does not say "amended", because the bootstrap node changes the pace and the length by itself.
+            self._events.info("amended", f"From round {from_round}: {text}", round=from_round, change=text)
         self._known = amendments

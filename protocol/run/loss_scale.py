@@ -5,7 +5,7 @@ import math
 from protocol.run.manifest import Manifest
 
 MEMORIZED_LOSS = 0.1
-"""Above this loss, a model gets some answers wrong. Below it, changes are no reason for a warning."""
+"""Above this loss, a model gets some answers wrong. Below it, a loss that does not fall is no reason for a warning."""
 MAX_RISE = 0.02
 """The loss of good weights varies by up to this fraction from round to round."""
 MIN_RISE = 0.01
@@ -47,6 +47,7 @@ def damage_margin(loss: float, guessing_loss: float) -> float:
 
 
 def divergence_remedy(manifest: Manifest) -> str:
-    """What to do if the run has diverged. Volunteers read it too, so its command is not completed for their home."""
+    """What to do if the run has diverged. Volunteers read it too, so its command is not completed for their home.
+    It names no organiser, because the reader may be training alone."""
     how = "in the script" if manifest.kind == "custom" else "(amend --lr)"
-    return f"The organiser should set a lower learning rate {how} and roll back, or start a new run"
+    return f"The remedy is a lower learning rate {how} and a rollback, or a new run"

@@ -132,7 +132,7 @@ class Machines:
     def train(self, *options: str) -> Command:
         """Start `train` on the host `organiser`, and wait until it trains."""
         arguments = ["train", "--model=1m", f"--data={write_corpus(self.folder / 'corpus')}", "--heldout-tokens=160"]
-        arguments += [f"--output={self.folder / 'model'}", "--threads=1"]
+        arguments += [f"--output={self.folder / 'model'}", "--threads=1", "--verbose"]
         organiser = self.run(
             "organiser", *arguments, *(f"--set={k}={json.dumps(v)}" for k, v in SETTINGS.items()), *options
         )

@@ -36,7 +36,6 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
     with swarm.running(*arguments) as first:
         assert int(read_until(first, r"Examples: (\d+) trained")) >= 54
         page = read_until(first, r"Status page: (\S+)")
-        read_until(first, "Traffic: almost none")
         first_loss = float(read_until(first, r"% done · .* left · loss \S+ training, (\S+) held-out"))
         with urlopen(f"{page}api/v1/status") as answer:
             assert json.load(answer)["run"]["name"] == "chats"
@@ -49,9 +48,10 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
     stopped = swarm.command("export", str(tmp_path / "stopped"), home)
     assert (stopped.returncode, stopped.stderr) == (0, "")
 
-    with swarm.running(*arguments) as second:
+    with swarm.running(*arguments, "--verbose") as second:
         read_until(second, "Continuing the run chats")
         link = read_until(second, r"join --peer (\S+)")
+        read_until(second, "Traffic: almost none")
         assert int(read_until(second, r"Training from round (\d+)")) > 0
         friend = swarm.join("friend", f"--peer={link}")
         friend.wait_for_averaging()
@@ -67,11 +67,12 @@ def test_a_run_is_interrupted_continued_with_a_friend_and_exported(swarm: RealSw
     before, after = map(float, re.findall(r"Held-out loss: (\S+) before, (\S+) after", shown)[0])
     assert after < before == pytest.approx(first_loss, abs=0.02)
     assert len(re.findall(r"prompt  What is answer \d+\?\n  after", shown)) == 3
+    assert re.search(r"\nfriend trained \S+ tokens \(\d+ % of the run\), which saved ", shown)
     assert (tmp_path / "model" / "model.safetensors").exists()
 
     third = swarm.command(*arguments)
     assert (third.returncode, third.stderr) == (0, "")
-    assert "Training from" not in third.stdout
+    assert "· round" not in third.stdout
     assert f"{after:.3f} after" in third.stdout
 
 
@@ -87,7 +88,8 @@ def test_local_data_is_trained_and_measured_but_not_published(swarm: RealSwarm, 
     ((before, after, steps),) = re.findall(r"Local held-out loss: (\S+) before, (\S+) after (\d+) steps", done.stdout)
     assert float(after) < float(before) - 1.0
     assert int(steps) >= 40
-    assert "prompt  What is answer" in done.stdout
+    assert done.stdout.count("prompt  What is answer") == 1
+    assert not re.search("Training from|Starting the|admits only|Staying up|[Aa]mended|100 % done", done.stdout)
     published = (tmp_path / "model" / "README.md").read_text() + next(home.glob("runs/*/manifest.bin")).read_text(
         errors="replace"
     )

@@ -45,7 +45,7 @@ def test_the_same_train_command_continues(name: str, expected: dict[str, Any], t
             read_until(train, r"(Continuing|Preparing) the run .*")
             == f"Continuing the run {name} ({values['id'][:12]})"
         )
-        read_until(train, "% done")
+        read_until(train, "% done|training is done")
         train.send_signal(signal.SIGINT)
         read_until(train, "The same command continues")
     assert resumed_tokens(tmp_path, values["id"]) == values["trained_tokens"]

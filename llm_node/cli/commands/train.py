@@ -157,6 +157,14 @@ def train(
             "[default: 127.0.0.1:8080, or the next free port]",
         ),
     ] = None,
+    verbose: Annotated[
+        bool,
+        typer.Option(
+            "--verbose",
+            rich_help_panel=WATCHING_SECTION,
+            help="Also print the routine steps, which are otherwise only logged, and more example answers.",
+        ),
+    ] = False,
     wandb: WandbOption = None,
     tensorboard: TensorBoardOption = None,
     listen: Annotated[
@@ -258,7 +266,7 @@ def train(
         precision=precision,
         compiles=compile,
     )
-    run_training(place, request, hosting=hosting, peer=peer, output=output, if_changed=if_changed)
+    run_training(place, request, hosting=hosting, peer=peer, output=output, if_changed=if_changed, is_verbose=verbose)
 
 
 def _short_name(source: str) -> str:

@@ -34,11 +34,12 @@ def _end_of(text: str) -> str:
     return "… " * (len(text) > _SHOWN_CHARS) + text[-_SHOWN_CHARS:]
 
 
-def score_lines(name: str, score: AnswerScore, *, is_brief: bool = False) -> list[str]:
+def score_lines(name: str, score: AnswerScore, *, is_brief: bool = False, shows_wrong: bool = True) -> list[str]:
     """An empty line, the scores on the data with this name, and a few wrong answers. Empty if it has no conversations.
 
     Args:
         is_brief: show only the weakest fields and classes.
+        shows_wrong: if false, leave out the wrong answers.
     """
     skipped = [f"Not scored ({escaped(name)}): {note}." for note in skipped_notes(score)]
     if not score.predictions:
@@ -50,8 +51,9 @@ def score_lines(name: str, score: AnswerScore, *, is_brief: bool = False) -> lis
     classes = {name: [*label] for name, label in score.classes.items()}
     lines += _table_lines(["field", "accuracy"], fields, is_brief=is_brief)
     lines += _table_lines(["class", "recall", "precision"], classes, is_brief=is_brief)
-    if score.wrong:
-        lines += ["", "Examples of wrong answers:"]
+    if not (shows_wrong and score.wrong):
+        return lines
+    lines += ["", "Examples of wrong answers:"]
     for wrong in score.wrong[:NUM_WRONG_SHOWN]:
         prompt = wrong.question.messages[-1]["content"]
         lines += example_lines(

@@ -18,10 +18,13 @@ from model.data.tokenizer import Tokenizer
 from node.events import PROGRESS_INTERVAL_S
 from node.units import size
 from protocol.blobs.store import BlobStore
+from protocol.helpers.routine_lines import Routine, routine_if
 from protocol.helpers.safe_text import escaped
 from protocol.run.manifest import Manifest
 
 _UPDATE_S = 0.1
+_NUM_COUNT_LINES = 2
+"""Each source has a line about its records, and one about its tokens."""
 _MAX_PARTS = 6
 _MAX_PART_CHARS = 240
 """A sample shows this many parts that are trained or not. The middle of a long part is left out."""
@@ -91,11 +94,23 @@ def data_lines(manifest: Manifest, results: Sequence[SourceResult], store: BlobS
             details.append(f"{percent:.0f} % of the run's tokens{_repetition(result.epochs)}")
         if result.use.is_tested and not source.heldout_tokens and not manifest.memorizes:
             details.append("No held-out loss of its own: it is too small, or its conversations are too long")
-        if result.use.is_trained or not num_trained:
-            details += sample_lines(result, tokenizer)
         heading = "Data" if result.use.is_trained else "Held-out data"
-        lines += [f"{heading} {result.name}", *(f"  {line}".rstrip() for line in details), ""]
+        # The counts of one file that is used as it is add nothing to the run's totals.
+        is_plain = len(results) == 1 and len(details) == _NUM_COUNT_LINES and _is_one_whole_file(result)
+        lines += [routine_if(is_plain, line) for line in [f"{heading} {result.name}", *_indented(details)]]
+        if result.use.is_trained or not num_trained:
+            lines += _indented(sample_lines(result, tokenizer))
+        lines.append(Routine(""))
     return lines
+
+
+def _is_one_whole_file(result: SourceResult) -> bool:
+    read = result.read
+    return read.num_files == 1 and not (read.num_skipped or read.num_repaired or result.counts.num_duplicates)
+
+
+def _indented(lines: Sequence[str]) -> list[str]:
+    return [f"  {line}".rstrip() for line in lines]
 
 
 def source_warnings(results: Sequence[SourceResult]) -> list[str]:

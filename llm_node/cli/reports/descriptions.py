@@ -11,6 +11,7 @@ from node.limits.settings import Limits
 from node.pipeline.advice import pipeline_lines
 from node.units import count, duration, format_ranges, size
 from protocol.deadlines import DAY_S
+from protocol.helpers.routine_lines import Routine, routine_if
 from protocol.run.control import Control
 from protocol.run.manifest import Manifest, SyncSpec
 from protocol.run.round_times import RoundTimes
@@ -51,12 +52,12 @@ def run_lines(manifest: Manifest, control: Control | None = None) -> list[str]:
 def host_lines(manifest: Manifest, control: Control) -> list[str]:
     """The shorter description for `llm-node train`, whose peer gets everything from this machine."""
     return [
-        _model_line(manifest, control),
+        Routine(_model_line(manifest, control)),
         *_base_lines(manifest),
-        f"Length: {describe_length(manifest, control)}",
+        Routine(f"Length: {describe_length(manifest, control)}"),
         *(f"{line}; {_rounds(manifest, control)}" for line in _method_lines(manifest.sync)),
         *pipeline_lines(manifest, flops=_EXAMPLE_FLOPS),
-        "Traffic: almost none until another machine joins",
+        Routine("Traffic: almost none until another machine joins"),
     ]
 
 
@@ -71,7 +72,8 @@ def _base_lines(manifest: Manifest) -> list[str]:
     }[state.pretrained.quantized_by]
     if state.num_quantized:
         base += f"; {math.floor(100 * min(1, state.num_quantized / manifest.num_parameters))} % of the parameters have 4 bits"
-    return [f"Frozen weights: {size(initial_files_bytes(manifest))}, {base}"]
+    is_as_published = base.startswith("as published")
+    return [routine_if(is_as_published, f"Frozen weights: {size(initial_files_bytes(manifest))}, {base}")]
 
 
 def _rounds(manifest: Manifest, control: Control) -> str:

@@ -200,7 +200,9 @@ def steps_lines(manifest: Manifest) -> list[str]:
     if manifest.sync.total_epochs:
         lines[0] = f"Steps: each site fits its batches to its data, in sequences of {inner.sequence_tokens:,} tokens"
     if manifest.sync.total_tokens and num_steps < FEW_STEPS:
-        lines.append("Too few steps: the model will hardly change; raise --epochs or --tokens, or add more --data")
+        lines.append(
+            "Too few steps: the loss may fall, but the answers need more; raise --epochs or --tokens, or add more --data"
+        )
     return lines
 
 

@@ -19,10 +19,11 @@ from rich.table import Table
 from rich.text import Text
 
 from llm_node.cli.printing import STANDING_LABELS, StageRepeats
+from llm_node.cli.running.routine_events import is_routine
 from node.events import NodeEvent, peer_name
 from node.swarm.progress import Progress
 from node.swarm.time_left import overhead_left_s
-from node.units import count, duration, epochs_done_text, size
+from node.units import count, done_text, duration, epochs_done_text, left_text, size
 from protocol.run.records import ExchangeNote, StageRecord, reads_data
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ from node.units import loss_text, speed_text
 
 REDRAW_S = 0.5
 NUM_EXCHANGES = 4
+_SWARM_ROWS = ("round", "swarm", "exchanges")
 
 
 class WeightsProgress:
@@ -57,10 +59,15 @@ class WeightsProgress:
 
 
 class LiveView:
-    """Messages that scroll by, and below them a panel that is redrawn twice a second."""
+    """Messages that scroll by, and below them a panel that is redrawn twice a second.
 
-    def __init__(self, console: Console) -> None:
+    Args:
+        is_brief: leave out routine events, and the rows about the swarm while this peer has trained alone.
+    """
+
+    def __init__(self, console: Console, *, is_brief: bool = False) -> None:
         self._console = console
+        self._is_brief = is_brief
         self._warnings: dict[tuple[str, str | None], NodeEvent] = {}
         """The lasting warnings, by their name and the file that they are about."""
         self._saved_at_s: float | None = None
@@ -74,7 +81,7 @@ class LiveView:
                 self._warnings.pop(key, None)
         if event.name == "checkpoint_saved":
             self._saved_at_s = time.monotonic()
-        if not event.text or event.level == "detail":
+        if not event.text or event.level == "detail" or (self._is_brief and is_routine(event)):
             return
         if event.until:
             key = (event.name, event.fields.get("path"))
@@ -159,6 +166,8 @@ class LiveView:
             rows.insert(0, ("standing", " · ".join(filter(None, (STANDING_LABELS[standing], peer.standing.wait_text)))))
         if machine.holds:
             rows.insert(0, ("holds", f"{machine.holds} · iteration {progress.iteration}"))
+        if self._is_brief and not (others or credit.exchanges_ok or credit.exchanges_failed):
+            return _rows([row for row in rows if row[0] not in _SWARM_ROWS])
         return Group(_rows(rows), _exchanges(peer))
 
 
@@ -176,9 +185,10 @@ def _round(peer: Participant, width: int) -> RenderableType:
     clock = peer.session.run.clock
     round_s = peer.session.run.round_s
     total = peer.session.run.facts.total_rounds
+    is_settled = not peer.session.run.facts.data_end_round  # otherwise a peer may still propose an earlier end
     if 0 < total <= progress.round:
-        return f"{total} of {total}"
-    number = f"{progress.round} of {total}" if total else str(progress.round)
+        return f"{total} of {total}" if is_settled else str(total)
+    number = f"{progress.round} of {total}" if total and is_settled else str(progress.round)
     left_s = round_s if clock.started_at_s is None else max(0.0, clock.left_s(progress.round))
     bar = ProgressBar(total=round_s, completed=round_s - left_s, width=max(8, min(40, width - 52)))
     line = Table.grid(padding=(0, 2))
@@ -194,8 +204,16 @@ def shown_losses(peer: Participant) -> Progress | StageRecord:
     return max(records, key=lambda record: record.heldout_round or 0) if records else peer.progress
 
 
-def time_left(peer: Participant) -> str:
-    """The time until the end of the run, or why it is not known."""
+def done_fraction(machine: Participant) -> float | None:
+    """How much of the run's training is done; None if it has no end."""
+    if 0 < machine.shown.session.run.facts.total_rounds <= machine.shown.progress.round:
+        return 1.0
+    return machine.status_node.run_progress.done_fraction(machine.node.facts)
+
+
+def time_left(machine: Participant) -> str:
+    """The time until the end of the run, or why it is not known. It is empty after the last round."""
+    peer = machine.shown
     manifest, session = peer.manifest, peer.session
     left = (
         "time left not known yet"
@@ -203,7 +221,7 @@ def time_left(peer: Participant) -> str:
         else "no fixed end"
     )
     if 0 < session.run.facts.total_rounds <= peer.progress.round:
-        left = "training is done"
+        left = ""
     elif peer.progress.data_shortage == "waiting":
         left = "waiting for a node that has the next data"
     elif peer.progress.data_shortage == "repeating":
@@ -214,17 +232,19 @@ def time_left(peer: Participant) -> str:
         left_s += overhead_left_s(
             session.run.facts, tokens_per_s=peer.progress.tokens_per_s, payload_s=peer.progress.payload_s
         )
-        left = f"about {duration(left_s)} left"
+        left = left_text(left_s, done_fraction=done_fraction(machine))
     return left
 
 
 def _run(machine: Participant) -> str:
     """The epochs that the swarm has done, and the time left."""
     facts = machine.node.facts
-    left = time_left(machine.shown)
-    if (epochs := machine.status_node.run_progress.epochs(facts)) is None:
-        return left
-    return f"{epochs_done_text(epochs, facts.ledger.total_epochs(facts.manifest))} · {left}"
+    done = ""
+    if (fraction := done_fraction(machine)) == 1.0:
+        done = done_text(fraction)
+    elif (epochs := machine.status_node.run_progress.epochs(facts)) is not None:
+        done = epochs_done_text(epochs, facts.ledger.total_epochs(facts.manifest))
+    return " · ".join(filter(None, [done, time_left(machine)]))
 
 
 def _exchanges(peer: Participant) -> RenderableType:

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING
 from rich.console import Console
 
 from llm_node.cli.printing import StageRepeats, print_event
-from llm_node.cli.running.live import WeightsProgress, shown_losses, time_left
+from llm_node.cli.running.live import WeightsProgress, done_fraction, shown_losses, time_left
+from llm_node.cli.running.routine_events import is_routine
 from node.events import PROGRESS_INTERVAL_S, NodeEvent
 from node.units import done_text, losses_text, size, speed_text
 
@@ -24,10 +25,11 @@ _FAILED = ("refused", "timeout", "lost")
 
 
 class ProgressLog:
-    """The counterpart of `LiveView` for a file or a pipe."""
+    """The counterpart of `LiveView` for a file or a pipe. With `is_brief`, it leaves out routine events."""
 
-    def __init__(self, console: Console) -> None:
+    def __init__(self, console: Console, *, is_brief: bool = False) -> None:
         self._console = console
+        self._is_brief = is_brief
         self._peer: Participant | None = None
         self._has_averaged = False
         self._has_stepped = False
@@ -39,7 +41,7 @@ class ProgressLog:
     def __call__(self, event: NodeEvent) -> None:
         self._weights(event)
         if event.level != "detail":
-            if not self._repeats.is_repeat(event):
+            if not (self._is_brief and is_routine(event)) and not self._repeats.is_repeat(event):
                 print_event(self._console, event)
         elif event.name == "step" and not self._has_stepped:
             self._has_stepped = True
@@ -103,8 +105,8 @@ def _progress_text(machine: Participant, *, weights: str) -> str:
     losses = shown_losses(peer)
     credit = peer.session.announcement.credit
     parts = [
-        done_text(machine.status_node.run_progress.done_fraction(machine.node.facts)),
-        time_left(peer),
+        done_text(done_fraction(machine)),
+        time_left(machine),
         losses_text(
             losses.train_loss,
             losses.heldout_loss,

@@ -40,11 +40,13 @@ from llm_node.cli.reports.descriptions import (
 )
 from llm_node.cli.running.live import LiveView
 from llm_node.cli.running.progress_log import ProgressLog
+from llm_node.cli.running.report import Report
 from llm_node.cli.running.safe_stream import safe_stream
 from node.choose_devices import open_cluster
 from node.events import EventLog, LogToEvents, NodeEvent
 from node.join import join
 from node.limits.monitor import LimitsMonitor
+from node.limits.settings import Limits
 from node.peer.lifecycle import PeerState
 from node.peer.options import PeerOptions
 from node.peer.peer import Participant
@@ -52,6 +54,7 @@ from node.peer.summary import Summary
 from node.storage.home import Home, kept_manifest
 from node.units import time_use_text
 from protocol.errors import LlmNodeError, first_leaf
+from protocol.helpers.routine_lines import routine_if
 from protocol.identity import Identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
@@ -111,10 +114,12 @@ def run_peer(
     link: InvitationLink | None,
     console: Console,
     as_json: bool = False,
+    report: Report | None = None,
 ) -> Summary:
-    """Take part in a run until it ends or a signal arrives, and show the progress."""
+    """Take part in a run until it ends or a signal arrives, and show the progress. `report` is that of `train`."""
     has_lines = not as_json and options.script is None
-    view = None if not has_lines else LiveView(console) if console.is_terminal else ProgressLog(console)
+    view_type = LiveView if console.is_terminal else ProgressLog
+    view = view_type(console, is_brief=report is not None and not report.is_verbose) if has_lines else None
 
     async def main(events: EventLog) -> Summary:
         monitor = LimitsMonitor(options.limits_home or home, events)
@@ -135,7 +140,7 @@ def run_peer(
                 repeat_run(peer.manifest.run_id)
                 _on_signals(lambda: _leave(peer, this, events), hurry=lambda: _skip_hand_over(peer, events))
                 if view is not None:
-                    _describe_run(console, peer, options, monitor=monitor, events=events)
+                    _describe_run(console, peer, report=report, monitor=monitor, events=events)
                     await stack.enter_async_context(view.showing(peer))
 
             return await join(home, config, options, link=link, events=events, monitor=monitor, on_start=on_start)
@@ -153,14 +158,15 @@ def run_peer(
 
 
 def _describe_run(
-    console: Console, peer: Participant, options: PeerOptions, *, monitor: LimitsMonitor, events: EventLog
+    console: Console, peer: Participant, *, report: Report | None, monitor: LimitsMonitor, events: EventLog
 ) -> None:
     """Say what the run asks of this machine. The organiser's own peer has no traffic to state until it has a partner."""
     manifest, facts = peer.manifest, peer.session.run.facts
-    if not options.is_organisers_own:
+    if report is None:
         _print_lines(console, [*run_lines(manifest, facts.control), limits_line(monitor.limits)])
         return
-    _print_lines(console, [*host_lines(manifest, facts.control), limits_line(monitor.limits)])
+    limits = routine_if(monitor.limits == Limits(), limits_line(monitor.limits))
+    report.say(*host_lines(manifest, facts.control), limits)
     is_traffic_stated = False
 
     def state_traffic(event: NodeEvent) -> None:

@@ -23,14 +23,17 @@ from bootstrap.creation.new_run import Drafts
 from bootstrap.creation.run_request import RunRequest
 from bootstrap.restarting.continuation import IfChanged
 from bootstrap.saved_run import continue_or_begin, has_ended, has_trained, wanted_by_train
-from llm_node.cli.pasting import pasteable, repeat_run
+from llm_node.cli.pasting import repeat_run
 from llm_node.cli.preparing import prepare_run
 from llm_node.cli.printing import print_event
 from llm_node.cli.reports.data_report import export_bar
 from llm_node.cli.reports.descriptions import NOT_SAVED, summary_lines
+from llm_node.cli.running.report import Report
+from llm_node.cli.running.routine_events import is_routine
 from llm_node.cli.running.safe_stream import safe_stream
 from llm_node.cli.running.terminal import own_peer_link, run_peer
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
+from llm_node.cli.whole_run.friends import friend_lines
 from llm_node.cli.whole_run.memory_advice import check_memory
 from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.results.export import final_fingerprint, why_no_gguf
@@ -53,6 +56,7 @@ from node.swarm.control_file import ControlFile
 from node.units import duration
 from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
+from protocol.helpers.routine_lines import Routine, routine_if
 from protocol.identity import BlobId, Identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
@@ -75,6 +79,8 @@ _BOOTSTRAP_EVENTS = (
     "log",
 )
 """The events of the bootstrap node that the user sees."""
+MIN_STAY_S = 10.0
+"""A small model is downloaded at once, but a friend needs some heartbeats to learn of it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,6 +106,7 @@ class LocalRun:
     Args:
         peer: if given, a new run is refused unless this peer has enough memory for it. The bootstrap node then loads its
             code while the run is prepared, so create the object inside `ending_all_children`.
+        is_verbose: also print the routine lines and events.
     """
 
     def __init__(
@@ -110,13 +117,15 @@ class LocalRun:
         hosting: Hosting,
         if_changed: IfChanged = "stop",
         peer: PeerOptions | None = None,
+        is_verbose: bool = False,
     ) -> None:
         self._peer = peer
         self._node: ChildNode | None = None
         self._home = home
         self._hosting = hosting
         self._console = Console(file=safe_stream(sys.stdout))
-        self.report: list[str] = []
+        self._report = Report(self._console, is_verbose=is_verbose)
+        self.data_lines: list[str] = []
         """What `init` says about the data and the steps; empty if the run was prepared earlier."""
         self._serves_no_trainers = threading.Event()
         self._serves_no_trainers.set()
@@ -128,12 +137,13 @@ class LocalRun:
             say=self.say,
         )
         self._folder = home.run(self.manifest.run_id)
+        self._report.log_to(self._folder / RunFile.EVENTS)
         repeat_run(self.manifest.run_id)
 
     def _prepare(self, request: RunRequest) -> Manifest:
         device = self._peer.device if self._peer else "auto"
         manifest, report, warnings = prepare_run(request, self._home, self._on_drafts, device=device)
-        self.report = [*report, *warnings]
+        self.data_lines = [*report, *warnings]
         return manifest
 
     def _on_drafts(self, drafts: Drafts) -> None:
@@ -143,13 +153,13 @@ class LocalRun:
             self._node = self._node or self._waiting_node(device=self._peer.device)
 
     def say(self, *lines: str) -> None:
-        """Print lines without wrapping them, so that invitation links and commands can be copied."""
-        self._console.print(pasteable("\n".join(lines)), markup=False, highlight=False, emoji=False, soft_wrap=True)
+        """See `Report.say`."""
+        self._report.say(*lines)
 
     def publish(self, *, device: str) -> NodeEvent:
         """Start the bootstrap node, and return its event `serving`. Call this inside `ending_all_children`."""
         release_freed_memory()
-        self.say("Starting the bootstrap node")
+        self.say(Routine("Starting the bootstrap node"))
         node = self._node or self._waiting_node(device=device)
         node.send_last_argument(str(self._folder / RunFile.MANIFEST))
         published = node.wait_for("serving")
@@ -178,7 +188,7 @@ class LocalRun:
         return ChildNode(arguments, listener=self._on_event, awaits_argument=True)
 
     def _on_event(self, event: NodeEvent) -> None:
-        if event.name in _BOOTSTRAP_EVENTS:
+        if event.name in _BOOTSTRAP_EVENTS and (self._report.is_verbose or not is_routine(event)):
             print_event(self._console, event)
         elif event.name == "swarm" and event.fields["has_trainers"]:
             self._serves_no_trainers.clear()
@@ -219,7 +229,7 @@ class LocalRun:
         link = own_peer_link(self._home, published.fields["link"])
         handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
         options = replace(options, limits_home=self._home, is_organisers_own=True)
-        summary = run_peer(home, config, options, link=link, console=self._console)
+        summary = run_peer(home, config, options, link=link, console=self._console, report=self._report)
         if summary.is_stopped:
             self.say(summary_lines(summary)[0], *[NOT_SAVED] * summary.has_failed_to_save)
             raise KeyboardInterrupt
@@ -245,7 +255,7 @@ class LocalRun:
             The lines that say how to use the model.
         """
         trained = self.load_final(device=device)
-        self.say("", "Exporting the model")
+        self.say("", Routine("Exporting the model"))
         peer_loss = summary.heldout_loss_end if summary else None
         _, check = export_and_check(
             trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar, peer_loss=peer_loss
@@ -253,8 +263,10 @@ class LocalRun:
         try:
             self.say(f"The model is in {folder}; transformers can load it.")
             initial_loss = summary.initial_loss if summary else None
-            for line in result_lines(check, self._folder, initial_loss=initial_loss) if check else ():
-                self.say(line)
+            if check:
+                is_verbose = self._report.is_verbose
+                for line in result_lines(check, self._folder, initial_loss=initial_loss, is_verbose=is_verbose):
+                    self.say(line)
         except KeyboardInterrupt:
             self.say("", "Skipped the comparison with the initial model; `llm-node evaluate` makes one.")
         gguf = f"For Ollama and llama.cpp: `llm-node export {shlex.quote(f'{folder}-gguf')} --format gguf`"
@@ -269,22 +281,29 @@ class LocalRun:
         """Wait until the other peers have left, because this machine may have the only complete copy of the model."""
         if self._serves_no_trainers.is_set():
             return
-        limit_s = deadlines_of(self.manifest).download_s
+        limit_s = max(deadlines_of(self.manifest).download_s, MIN_STAY_S)
         with contextlib.suppress(KeyboardInterrupt):
-            self.say("", f"Staying up to {duration(limit_s)}, so that all peers get the model. Ctrl-C skips this.")
+            self.say("", f"Staying up to {duration(limit_s)}, so that your friends get the model. Ctrl-C skips this.")
             self._serves_no_trainers.wait(limit_s)
 
 
 def run_training(
-    home: Home, request: RunRequest, *, hosting: Hosting, peer: PeerOptions, output: Path | None, if_changed: IfChanged
+    home: Home,
+    request: RunRequest,
+    *,
+    hosting: Hosting,
+    peer: PeerOptions,
+    output: Path | None,
+    if_changed: IfChanged,
+    is_verbose: bool = False,
 ) -> None:
     """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run."""
     usable_device(peer.device)
     requested = output or Path(f"{request.name}-model")
     folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
     with ending_all_children():
-        run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer)
-        run.say(*run.report, "")
+        run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer, is_verbose=is_verbose)
+        run.say(*run.data_lines, "")
         had_ended = has_ended(home, run.manifest)
         final = final_fingerprint(run.load_final(device=peer.device)) if had_ended else ""
         folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None, final=final)
@@ -296,7 +315,7 @@ def run_training(
             run.say(
                 "This private invitation link lets friends join:",
                 f"  {join_template(run.manifest).format(link=published.fields['link'])}",
-                "",
+                Routine(""),
             )
             try:
                 summary = run.train(published, peer)
@@ -316,14 +335,15 @@ def run_training(
         advice = run.export(folder, device=peer.device, summary=summary)
         if is_approved:
             run.serve_final_model()
-    if lines := site_lines(home.run(run.manifest.run_id), run.manifest):
+    run_folder = home.run(run.manifest.run_id)
+    if lines := [*site_lines(run_folder, run.manifest), *friend_lines(run_folder, run.manifest, summary)]:
         run.say("", *lines)
     if not is_approved:
         run.say(
-            "warning: The bootstrap node has not approved this model, so the run has not ended for your friends. "
+            "warning: The bootstrap node has not approved this model, so the run has not ended. "
             "Unless training has diverged, run the same command again."
         )
-    run.say("", *advice)
+    run.say(routine_if(not lines, ""), *advice)
 
 
 def _stop_line(home: Home, manifest: Manifest) -> str:

@@ -11,11 +11,12 @@ from node.peer.little_change import little_change_warning
     [
         (3.0, 2.0, 3, "only 3 steps"),
         (3.0, 0.005, 14, ""),
-        (3.0, 2.99, 500, "hardly changed"),
+        (3.0, 2.99, 500, "held-out loss has hardly changed, from 3.000 to 2.990"),
         (3.0, 3.5, 500, "worse"),
         (3.0, 3.5, 10, "worse"),
         (3.0, 2.0, 0, ""),
         (0.002, 0.004, 500, ""),
+        (0.002, 0.067, 500, "worse"),
         (0.002, 0.4, 500, "worse"),
         (None, 2.0, 500, ""),
     ],
