@@ -1,6 +1,11 @@
 """Numbers for people."""
 
-from node.units import count, duration, size
+from node.units import count, done_text, duration, left_text, size
+
+
+def test_the_time_after_the_training_is_not_called_left() -> None:
+    texts = [(done_text(done), left_text(21.0, done_fraction=done)) for done in (0.999, 1.0)]
+    assert texts == [("99 % done", "about 21 s left"), ("training is done", "final model in about 21 s")]
 
 
 def test_numbers_are_shortened_and_have_suitable_units() -> None:

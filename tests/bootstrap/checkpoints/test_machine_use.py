@@ -53,6 +53,8 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
         summary = await swarm.live("friend" if case == "friend" else "own", step_s=STEP_S)
     final = kept(swarm)[-1].approved
     assert summary.is_approved
+    is_awaited = any(event["has_trainers"] for event in swarm.events("organiser", "swarm"))
+    assert is_awaited == (case == "friend"), "`train` does not stay for its own peer"
     assert summary.initial_loss == summary.heldout_loss_start
     assert sum(call.args[2] == final.parts for call in evaluations.call_args_list) == num_evaluations
     assert final.loss == pytest.approx(

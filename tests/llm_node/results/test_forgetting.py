@@ -1,6 +1,7 @@
 """`train` and `evaluate` report the general questions that a fine-tuned model no longer answers."""
 
 import json
+import re
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing
 from dataclasses import replace
@@ -228,6 +229,13 @@ def test_an_answer_is_cut_off_as_soon_as_it_is_correct(chat_home: Home, monkeypa
 def test_the_comparison_needs_the_pretrained_weights(trained: TrainedModel, store: BlobStore) -> None:
     with pytest.raises(UserError, match="lacks the weights that the run started from"):
         starting_model(trained, store)
+
+
+def test_train_warns_of_an_export_whose_low_loss_has_risen(trained: TrainedModel, tmp_path: Path) -> None:
+    assert trained.run_folder
+    lines = result_lines(replace(checked(trained, tmp_path), loss=0.067), trained.run_folder, initial_loss=0.002)
+    assert "0.002 before, 0.067 after" in next(lines)
+    assert re.match(r"warning: The run has made the model worse.* It was exported anyway", next(lines))
 
 
 def test_train_says_that_the_model_has_diverged(trained: TrainedModel, tmp_path: Path) -> None:

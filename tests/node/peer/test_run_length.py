@@ -46,6 +46,9 @@ async def test_unequal_peers_train_the_tokens_of_the_run_and_end_in_the_same_rou
     assert expected_rounds == pytest.approx(last_round, abs=3)
     assert approved_round(swarm) == swarm.controls().file.read().data_end_round == last_round
     assert swarm.events("a", "length_reached")[-1] == {"total_rounds": last_round}
+    assert [*filter(None, swarm.recorded["a"].texts("length_reached"))] == [
+        "The run has reached its length, and is finishing"
+    ]
     assert learner.manifest.inner.optimizer == "adamw"  # so the swarm does not raise the rate
     last_fraction = optimizer.param_groups[0]["lr"] / learner.manifest.inner.lr
     assert 0.1 <= round(last_fraction, 9) <= 0.115, "the last step began at most one batch before the end"

@@ -105,6 +105,14 @@ def test_the_panel_of_a_lone_peer_lists_no_exchanges(peer: Peer) -> None:
     assert "no partner was free" in "".join(text(LiveView(terminal()), peer, 80))
 
 
+def test_the_brief_panel_shows_the_swarm_only_when_there_is_one(peer: Peer) -> None:
+    train(peer)
+    view = LiveView(terminal(), is_brief=True)
+    assert [line.split()[0] for line in text(view, peer, 80) if line] == ["run", "loss", "speed", "saved", "Ctrl-C"]
+    meet(peer, "alice")
+    assert "with 1 other peer" in "".join(text(view, peer, 80))
+
+
 def test_after_the_last_round_the_panel_announces_no_further_time(peer: Peer) -> None:
     train(peer)
     peer.progress.round = peer.session.run.facts.total_rounds
