@@ -25,7 +25,7 @@ _FAILED = ("refused", "timeout", "lost")
 
 
 class ProgressLog:
-    """The counterpart of `LiveView` for a file or a pipe. With `is_brief`, it leaves out routine events."""
+    """The counterpart of `LiveView` for a file or a pipe. With `is_brief`, it leaves out routine events and repeated lines."""
 
     def __init__(self, console: Console, *, is_brief: bool = False) -> None:
         self._console = console
@@ -33,6 +33,7 @@ class ProgressLog:
         self._peer: Participant | None = None
         self._has_averaged = False
         self._has_stepped = False
+        self._last_progress = ""
         self._weights = WeightsProgress()
         self._repeats = StageRepeats()
         self._details: dict[str, NodeEvent] = {}
@@ -73,7 +74,9 @@ class ProgressLog:
         self._print_details()
         if self._peer is not None:
             text = _progress_text(self._peer, weights=self._weights.text)
-            print_event(self._console, NodeEvent(name="progress", level="detail", text=text))
+            if not (self._is_brief and text == self._last_progress):
+                print_event(self._console, NodeEvent(name="progress", level="detail", text=text))
+            self._last_progress = text
 
     def _print_details(self) -> None:
         for name in list(self._details):

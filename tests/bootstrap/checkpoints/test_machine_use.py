@@ -50,7 +50,8 @@ async def test_the_final_model_is_evaluated_unless_the_own_peer_has_done_so_on_t
         monkeypatch.setattr("bootstrap.serve.private_tokens", lambda *_: tokens)
     async with swarm.organiser() as home, story():
         keep_key_of_own_peer(swarm, home, monkeypatch)
-        summary = await swarm.live("friend" if case == "friend" else "own", step_s=STEP_S)
+        name, invited = ("friend", ticket()) if case == "friend" else ("own", ticket(OWN_NAME))
+        summary = await swarm.live(name, step_s=STEP_S, invited=invited)
     final = kept(swarm)[-1].approved
     assert summary.is_approved
     is_awaited = any(event["has_trainers"] for event in swarm.events("organiser", "swarm"))
