@@ -172,3 +172,18 @@ async def test_measurements_take_at_most_a_tenth_of_a_short_run(
     num_measurements = len(measured(swarm, "a")) + 1  # with that of the final model
     assert num_measurements * cost_s <= 0.1 * 60.0
     assert num_measurements >= min(6, 0.05 * 60.0 / cost_s)
+
+
+@virtual
+async def test_weights_that_a_friend_adopts_in_round_0_do_not_count_as_the_initial_ones(
+    run: Run, tmp_path: Path
+) -> None:
+    """Otherwise the friend says that the loss has hardly changed, although it has fallen before it came."""
+    swarm = swarm_of(run, tmp_path, total_rounds=1, sync__round_s=120.0)
+    async with swarm.organiser(), story() as tasks:
+        swarm.start(tasks, "a", step_s=4.0)
+        await swarm.until("a", "step", step=10)
+        swarm.stop("a")
+        swarm.start(tasks, "b", step_s=4.0)
+    assert swarm.summaries["b"].heldout_loss_start < swarm.summaries["a"].initial_loss
+    assert swarm.summaries["b"].initial_loss is None

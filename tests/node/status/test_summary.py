@@ -497,3 +497,11 @@ def test_the_gradient_norms_of_all_stages_give_that_of_the_model() -> None:
         assert status_of(store, run).swarm.gradient_norm is None
         store.observe([record(2, stage=1, gradient_norm=4.0), record(3, stage=63, gradient_norm=9.0)], now_s=NOW_S)
         assert status_of(store, run).swarm.gradient_norm == 5.0
+
+
+@pytest.mark.parametrize("num_exchanges", [0, 7])
+def test_only_a_run_with_other_peers_may_have_diverged_by_an_attack(num_exchanges: int) -> None:
+    document = document_of(record(1, has_diverged=True, exchanges_ok=num_exchanges))
+    (text,) = (notice.text for notice in document.notices if notice.kind == "diverged")
+    assert ("attack" in text) == bool(num_exchanges)
+    assert "organiser" not in text
