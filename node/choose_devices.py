@@ -70,13 +70,18 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     as available, because the peer waits for it.
 
     Raises:
-        UserError: torch cannot use the device, or torchrun has started this peer for a run with stages.
+        UserError: torch cannot use the device, or torchrun has started this peer for a run with stages or DPO.
     """
     together = replace(options, device=usable_device(options.device))
     if options.cluster is not None and not isinstance(options.cluster, LocalCluster):
         if manifest.stages:
             raise UserError(
                 f"the model of {manifest.name} is split into stages, and a stage trains on one device; "
+                "join without torchrun, once for each GPU, each with its own --device and --home"
+            )
+        if manifest.dpo_beta:
+            raise UserError(
+                f"{manifest.name} trains with DPO, which runs on one device; "
                 "join without torchrun, once for each GPU, each with its own --device and --home"
             )
         return together
@@ -86,7 +91,7 @@ def choose_devices(manifest: Manifest, options: PeerOptions) -> PeerOptions:
     if has_choice:  # the first GPU may be one that is left out
         together = replace(together, device=str(all_devices(together.device)[0]))
     choices = {"one GPU": replace(together, cluster=None)}
-    if options.cluster is not None and not manifest.stages:
+    if options.cluster is not None and _trains_on_clusters(manifest):
         choices = {"all GPUs": together} | choices
     if options.device == "auto":
         choices["the CPU"] = replace(together, cluster=None, device="cpu")
@@ -112,11 +117,15 @@ def memory_problem(manifest: Manifest, *, options: PeerOptions) -> UserError | N
         return None
     alone = replace(options, device=usable_device(options.device)).estimate_memory(manifest, estimate_type(manifest))
     estimates = [alone]
-    if (num_gpus := len(_gpus(options.device))) > 1 and not manifest.stages:
+    if (num_gpus := len(_gpus(options.device))) > 1 and _trains_on_clusters(manifest):
         estimates.append(ClusterEstimate.like(alone, num_ranks=num_gpus, num_local_ranks=num_gpus))
     if options.device == "auto":
         estimates.append(replace(options, device="cpu").estimate_memory(manifest, estimate_type(manifest)))
     return None if any(map(fits_when_idle, estimates)) else shortage(alone)
+
+
+def _trains_on_clusters(manifest: Manifest) -> bool:
+    return not (manifest.stages or manifest.dpo_beta)
 
 
 def _name_unused_gpus(options: PeerOptions) -> None:

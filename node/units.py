@@ -116,6 +116,11 @@ def left_text(left_s: float, *, done_fraction: float | None) -> str:
     return f"about {duration(left_s)} left"
 
 
+def accuracy_text(fraction: float) -> str:
+    """The accuracy of a run with DPO on its pairs."""
+    return f"{100 * fraction:.0f} % accuracy"
+
+
 def speed_text(per_s: float) -> str:
     """Like `count`, but a small number has one decimal. A custom run may train less than one of its units per second."""
     return f"{per_s:.1f}" if 0 < per_s < 10 else count(per_s)

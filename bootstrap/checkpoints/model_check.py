@@ -19,6 +19,7 @@ from model.hardware.mapped_memory import map_file
 from model.training.initial_model import decode_stage, mapped_initial_model, mapped_model
 from model.training.memory_estimate import CHECKED_BATCH_TOKENS
 from node.computing.device_choice import Inference, InferenceDevice
+from node.computing.pair_losses import pair_losses
 from node.learners.script.custom_weights import decode_snapshot
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
@@ -41,12 +42,14 @@ def full_model_loss(
     if manifest.kind == "custom":  # without its code, only names, shapes and finite values can be checked
         decode_snapshot(manifest, store, store.read(BlobId(parts[0].root)))
         return None
-    return checked_loss(Inference(manifest, full_model(manifest, store, parts), device, needs_fp32=True), tokens)
+    return checked_loss(Inference(manifest, full_model(manifest, store, parts), device, needs_fp32=True), store, tokens)
 
 
 def initial_loss(manifest: Manifest, store: BlobStore, tokens: Tokens, device: InferenceDevice) -> float:
     """Like `full_model_loss`, before any training."""
-    return checked_loss(Inference(manifest, mapped_initial_model(manifest, store), device, needs_fp32=True), tokens)
+    return checked_loss(
+        Inference(manifest, mapped_initial_model(manifest, store), device, needs_fp32=True), store, tokens
+    )
 
 
 def check_weights(manifest: Manifest, store: BlobStore, parts: Sequence[SnapshotRef]) -> None:
@@ -64,14 +67,17 @@ def is_heldout_set(manifest: Manifest, store: BlobStore, tokens: Tokens) -> bool
 
 def _batches(manifest: Manifest, tokens: Tokens) -> Sequence[torch.Tensor]:
     length = manifest.inner.sequence_tokens
+    max_tokens = max(MAX_TOKENS, len(tokens) if manifest.dpo_beta else 0)  # a few pairs would say too little
     # Whole sequences are counted, because the first tokens alone may have no answer of a conversation.
-    sequences = islice(heldout_batches(tokens, sequence_tokens=length, num_sequences=1), max(1, MAX_TOKENS // length))
+    sequences = islice(heldout_batches(tokens, sequence_tokens=length, num_sequences=1), max(1, max_tokens // length))
     return torch.split(torch.cat([*sequences]), max(1, CHECKED_BATCH_TOKENS // length))
 
 
-def checked_loss(inference: Inference, tokens: Tokens) -> float:
+def checked_loss(inference: Inference, store: BlobStore, tokens: Tokens) -> float:
     """The loss on the first MAX_TOKENS of `tokens`."""
     batches = _batches(inference.manifest, tokens)
+    if inference.manifest.dpo_beta:
+        return LossSum.total(pair_losses(inference, store, batches)).mean
 
     def measure(model: LanguageModel) -> float:
         return LossSum.total(LossSum.of_batch(model.loss(batch), batch) for batch in batches).mean

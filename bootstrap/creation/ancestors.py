@@ -20,6 +20,7 @@ from model.data.documents import Conversation, SourcePlace
 from model.data.encoding import Encoder
 from model.data.local_data import run_encoder
 from model.data.overlap import without_mask
+from model.data.pairs import only_chosen
 from model.data.reading.report import ReadReport
 from model.data.shards import ShardIndex, Tokens, decode_tokens
 from model.data.tokenizer import Tokenizer
@@ -141,7 +142,7 @@ class Ancestors:
                 continue
             try:
                 own = Tokenizer.of_run(blobs_of(ancestor.folder).read(manifest.tokenizer_blob), manifest.tokenizer)
-                sample = choose(_shards(ancestor))
+                sample = choose(map(only_chosen, _shards(ancestor)) if manifest.dpo_beta else _shards(ancestor))
             except UserError:
                 problems.append(f"the data of its earlier {ancestor.name} was not complete in this home")
                 continue

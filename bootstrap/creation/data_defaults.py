@@ -20,6 +20,9 @@ MIN_HELDOUT_TOKENS = 512
 MIN_PRIVATE_TOKENS = 2048
 MIN_HELDOUT_CONVERSATIONS = 8
 """The limit for short runs does not shrink a set below these sizes."""
+HELDOUT_PAIRS = 64
+"""With DPO, the sets grow to this many pairs, because each pair gives only one loss. They stay under a tenth of the data."""
+MAX_PAIR_TOKENS = 1 << 16
 NUM_SEQUENCES = 512
 """Small data is divided into about this many sequences, so that the run has enough steps."""
 NUM_SEQUENCES_FROM_SCRATCH = 2048

@@ -10,7 +10,9 @@ from typing import NamedTuple
 import numpy as np
 
 from bootstrap.creation.data_defaults import (
+    HELDOUT_PAIRS,
     HELDOUT_TOKENS,
+    MAX_PAIR_TOKENS,
     MIN_HELDOUT_CONVERSATIONS,
     MIN_PRIVATE_TOKENS,
     affordable_heldout_tokens,
@@ -89,7 +91,7 @@ class HeldoutChooser:
             raise self._too_little_data_error(
                 self.asked_tokens, f", or use --heldout-tokens {available}" * (available >= self._window_tokens)
             )
-        tokens_per_weight = (self.asked_tokens or HELDOUT_TOKENS) / sum(source.weight for source in self.sources)
+        tokens_per_weight = self._full_tokens / sum(source.weight for source in self.sources)
         sizes = [round(tokens_per_weight * source.weight) for source in self.sources]
         parts = list(map(self._part, self.sources, sizes, strict=True))
         if not any(part.public for part in parts):
@@ -114,10 +116,27 @@ class HeldoutChooser:
     def _window_tokens(self) -> int:
         return self.draft.inner.sequence_tokens + 1
 
+    @property
+    def _num_tokens(self) -> int:
+        return sum(source.counts.num_tokens for source in self.sources)
+
+    @property
+    def _pair_tokens(self) -> int:
+        """With DPO, about the size of HELDOUT_PAIRS pairs; otherwise 0."""
+        if not self.draft.dpo_beta:
+            return 0
+        num_pairs = sum(source.counts.num_documents for source in self.sources)
+        return min(HELDOUT_PAIRS * self._num_tokens // num_pairs, MAX_PAIR_TOKENS)
+
+    @property
+    def _full_tokens(self) -> int:
+        """The size of each set in a long run with much data."""
+        return self.asked_tokens or max(HELDOUT_TOKENS, self._pair_tokens)
+
     def _part(self, source: HeldoutSource, target_tokens: int) -> HeldoutPart:
         if source.is_trained and not self.asked_tokens:
             return self._limited_part(source, target_tokens)
-        total = self.asked_tokens or HELDOUT_TOKENS
+        total = self._full_tokens
         max_tokens = _max_tokens(source)
         min_tokens = min(self._window_tokens, total) if source.counts.is_chat else self._window_tokens
         public = min(max(target_tokens, min_tokens), max_tokens)
@@ -134,11 +153,12 @@ class HeldoutChooser:
         counts = source.counts
         if counts.is_chat and counts.num_conversations < MIN_EXAMPLES_TO_HOLD_OUT:
             return HeldoutPart([])
-        chosen = choose_heldout_size(sum(source.counts.num_tokens for source in self.sources))
+        chosen = choose_heldout_size(self._num_tokens)
         max_tokens = heldout_limit(counts.num_tokens)
         public = min(max(target_tokens, self._window_tokens), int(HELDOUT_FRACTION * counts.num_tokens))
         public = public if counts.is_chat else max(public, self._window_tokens)
-        private = public if self.has_private and chosen.private_tokens else 0
+        has_room = chosen.private_tokens and 2 * self._pair_tokens <= HELDOUT_FRACTION * self._num_tokens
+        private = public if self.has_private and has_room else 0
         public = min(public, self._affordable(source, target_tokens))
         private = min(private, self._affordable(source, target_tokens, min_tokens=MIN_PRIVATE_TOKENS))
         requested = min(public + private, max_tokens)
@@ -168,10 +188,10 @@ class HeldoutChooser:
         `min_tokens` is the lowest limit for all sources together.
         """
         counts = source.counts
-        total = max(self.earlier_tokens or affordable_heldout_tokens(self.run_tokens), min_tokens)
+        total = max(self.earlier_tokens or affordable_heldout_tokens(self.run_tokens), min_tokens, self._pair_tokens)
         if counts.num_conversations:
             total = max(total, MIN_HELDOUT_CONVERSATIONS * counts.num_tokens // counts.num_documents)
-        fraction = 1.0 if self.asked_tokens else total / HELDOUT_TOKENS
+        fraction = 1.0 if self.asked_tokens else total / self._full_tokens
         return max(round(fraction * target_tokens), self._window_tokens)
 
     def _smallest_part(self, source: HeldoutSource) -> HeldoutPart:
@@ -201,7 +221,7 @@ class HeldoutChooser:
         return [part._replace(public=part.public + padding) if part is first else part for part in parts]
 
     def _too_little_data_error(self, min_tokens: int, other_remedy: str) -> UserError:
-        num_tokens = sum(source.counts.num_tokens for source in self.sources)
+        num_tokens = self._num_tokens
         num_bytes = sum(source.counts.num_bytes for source in self.sources)
         is_trained = any(source.is_trained for source in self.sources)
         needed = min_tokens * (2 if is_trained else 1)

@@ -612,7 +612,7 @@ def run_data(request: RunRequest, progress: Progress = lambda doing, report: Non
         raise UserError("--memorize holds nothing out, so it excludes --heldout-tokens; use only one")
     data = RunData(
         run_sources(request.data, request.heldout, memorize=request.memorize),
-        reading=request.reading,
+        reading=replace(request.reading, reads_pairs=request.has_dpo),
         max_chars=request.max_chars,
         heldout_tokens=request.heldout_tokens,
         run_tokens=request.length.tokens,

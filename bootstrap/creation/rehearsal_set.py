@@ -56,6 +56,8 @@ def check_can_keep_skills(draft: Manifest, *, chat_template: str) -> None:
         raise UserError("a model that starts from random weights has no skills to keep; leave out --keep-skills")
     if draft.stages:
         raise UserError("--keep-skills does not work with stages; leave out one of them, and use --lora to save memory")
+    if draft.dpo_beta:
+        raise UserError("--dpo keeps the model near its reference in its own way; leave out --keep-skills")
     if not chat_template:
         raise UserError(
             "--keep-skills needs a chat model, and this one has no chat template; use its instruct version, or mix in "

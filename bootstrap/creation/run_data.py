@@ -34,7 +34,7 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.records import check_columns_were_read
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
-from model.data.shards import ShardIndex, decode_tokens, token_dtype
+from model.data.shards import ShardIndex, between_boundaries, decode_tokens, token_dtype
 from model.data.token_file import TokenFile, temporary_token_file
 from model.data.tokenizer import Tokenizer
 from model.data.trained_before import HeldoutCandidates
@@ -254,6 +254,7 @@ class RunData:
             "heldout_tokens": sum(len(part.public) for part in measured) // width,
             "questions": _store_questions(measured, store),
             "train_tokens": train_tokens,
+            "heldout_pairs": _num_samples(draft, measured) if draft.dpo_beta else 0,
         }
         if job is not None and not self.has_reached_end:
             self.job = job
@@ -414,7 +415,8 @@ class RunData:
 
     def _memorizing_lines(self, draft: Manifest, train_tokens: int) -> list[str]:
         if not draft.memorizes:
-            is_advised = draft.is_fine_tuning and train_tokens <= MAX_ADVISED_TOKENS and not self._is_heldout_asked
+            is_small = draft.is_fine_tuning and train_tokens <= MAX_ADVISED_TOKENS
+            is_advised = is_small and not (self._is_heldout_asked or draft.dpo_beta)
             return [
                 Routine("If the model must learn every example, as in a list of facts, add --memorize")
             ] * is_advised
@@ -482,7 +484,7 @@ class RunData:
             source.is_chat or source.num_tokens <= source.num_documents * draft.inner.sequence_tokens
             for source in counts
         ):
-            unit = "Examples"
+            unit = "Pairs" if draft.dpo_beta else "Examples"
             trained = self.num_trained_examples
             heldout = self.num_heldout_examples
         else:
@@ -530,6 +532,10 @@ def _store_heldout(draft: Manifest, held: Sequence[HeldoutPart], store: BlobStor
         except OSError as error:
             raise UserError(f"cannot write in {private}: {error.strerror}; free some space there") from None
     return blob
+
+
+def _num_samples(draft: Manifest, held: Sequence[HeldoutPart]) -> int:
+    return sum(len(between_boundaries(decode_tokens(part.public, draft.model.vocab_size))) for part in held)
 
 
 def _store_questions(held: Sequence[HeldoutPart], store: BlobStore) -> str | None:

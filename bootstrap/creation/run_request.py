@@ -54,6 +54,11 @@ class RunRequest:
     config: dict[str, Any] | None = None
 
     @property
+    def has_dpo(self) -> bool:
+        """Whether the run trains pairs."""
+        return bool((self.overrides or {}).get("inner.dpo_beta"))
+
+    @property
     def has_length(self) -> bool:
         """Whether the organiser has given a length."""
         return bool(self.length) or any(name.startswith("sync.total_") for name in self.overrides or {})

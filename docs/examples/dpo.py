@@ -5,6 +5,8 @@
 
 Each line of the data has the fields `prompt`, `chosen` and `rejected`. Each peer may have other data. It loads the reference
 model by itself, so all peers must name the same model.
+
+This script trains all weights. For adapters and shared pairs, `llm-node train --dpo` needs no script (docs/guides/objectives.md).
 """
 
 import argparse

@@ -26,6 +26,7 @@ from llm_node.results.evaluation import (
 )
 from llm_node.results.exact_match import score_answers
 from llm_node.results.forgetting import ask_general_questions
+from llm_node.results.objective_loss import pair_entries, pair_line, pair_scores
 from llm_node.results.predictions_file import write_predictions
 from llm_node.results.run_comparison import (
     PairedResults,
@@ -35,7 +36,7 @@ from llm_node.results.run_comparison import (
     result_on_sample,
     share_heldout_set,
 )
-from llm_node.results.score_notes import note_results
+from llm_node.results.score_notes import note_pair_results, note_results
 from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
@@ -83,10 +84,18 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         general=general and general.num_correct,
     )
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
+    pairs = pair_scores(trained, request.sources, reading=request.reading, max_tokens=request.max_tokens)
+    note_pair_results(trained, pairs)
     if request.as_json:
-        say_json(document)
+        say_json(document | {"dpo": pair_entries(pairs)})
         return
     print_evaluation(document)
+    if pairs:
+        say(
+            "",
+            "These are the losses of the chosen answers alone, which DPO may raise.",
+            *(pair_line(name, score) for name, score in pairs.items()),
+        )
     for _, name, score in scored:
         if lines := score_lines(name, score):
             say(*lines)

@@ -23,7 +23,7 @@ from protocol.libp2p.addresses import (
 )
 from protocol.run.control import MAX_RELAY_ADDRESSES, MAX_RELAY_CHARS
 from protocol.run.invitation_link import PREFIX, InvitationLink
-from protocol.run.manifest import MAX_AWAITED_PEERS
+from protocol.run.manifest import DPO_BETA, MAX_AWAITED_PEERS
 from protocol.run.sync_methods import OUTER_METHODS
 
 if TYPE_CHECKING:
@@ -42,6 +42,7 @@ WATCHING_SECTION = "Watching the run"
 SHORT_SETTINGS = {
     "lora": "inner.lora_rank",
     "lr": "inner.lr",
+    "dpo": "inner.dpo_beta",
     "stages": "pipeline.stages",
     "min-peers": "sync.min_peers",
     "outer-optimizer": "sync.outer_optimizer",
@@ -278,6 +279,14 @@ LoraOption = Annotated[
         "memory and traffic.",
     ),
 ]
+DpoOption = Annotated[
+    bool,
+    typer.Option(
+        "--dpo",
+        help="Learn from pairs of a chosen and a rejected answer with DPO, instead of training only the chosen answers. It "
+        "needs --lora, and has a tenth of the usual learning rate (docs/guides/objectives.md).",
+    ),
+]
 LrOption = Annotated[
     float | None,
     typer.Option(
@@ -439,10 +448,17 @@ def chosen_run(home: Home, run: str | None) -> str:
 
 
 def run_settings(
-    settings: list[str] | None, *, lora: int, stages: int, min_peers: int | None = None, lr: float | None = None
+    settings: list[str] | None,
+    *,
+    lora: int,
+    stages: int,
+    min_peers: int | None = None,
+    lr: float | None = None,
+    dpo: bool = False,
 ) -> dict[str, Any]:
     """The values of `--set`, and those of the `SHORT_SETTINGS` that are given."""
     given = {"lora": lora or None, "stages": stages if stages > 1 else None, "min-peers": min_peers, "lr": lr}
+    given["dpo"] = DPO_BETA if dpo else None
     short = {SHORT_SETTINGS[option]: value for option, value in given.items() if value is not None}
     return short | dict(map(_setting, settings or []))
 

@@ -50,7 +50,7 @@ def _choose(manifest: Manifest, folder: Path, newest: TrainedWeights, *, device:
 
     def loss_of(trained: TrainedWeights) -> float:
         model = mapped_model(manifest, store, trained.weights).eval()
-        return checked_loss(Inference(manifest, model, InferenceDevice(device), needs_fp32=True), tokens)
+        return checked_loss(Inference(manifest, model, InferenceDevice(device), needs_fp32=True), store, tokens)
 
     last = replace(newest.candidate, loss=loss_of(newest), is_finished=True)
     earlier = {replace(rival.candidate, loss=loss_of(rival)): rival for rival in rivals}

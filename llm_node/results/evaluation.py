@@ -18,6 +18,7 @@ from model.architectures.language_model import LanguageModel
 from model.data.batches import heldout_batches, heldout_by_source
 from model.data.documents import Document
 from model.data.local_data import run_encoder
+from model.data.pairs import only_chosen
 from model.data.questions import HeldoutQuestion, read_questions
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
@@ -114,13 +115,20 @@ def _site_manifest(trained: TrainedModel) -> Manifest:
     return trained.manifest if local is None else with_sequence_tokens(trained.manifest, local.sequence_tokens)
 
 
-def heldout_tokens(trained: TrainedModel, store: BlobStore) -> dict[str, Tokens]:
-    """The run's held-out tokens by source, or this home's local ones. Nothing about those may get into an export."""
+def heldout_tokens(trained: TrainedModel, store: BlobStore, *, as_pairs: bool = False) -> dict[str, Tokens]:
+    """The run's held-out tokens by source, or this home's local ones. Nothing about those may get into an export.
+
+    Args:
+        as_pairs: keep the rejected answers of a run with DPO.
+    """
     if (local := _local_heldout(trained)) is not None:
         return {local.name: local.tokens}
     data = trained.manifest.data
     tokens = decode_tokens(store.read(BlobId(data.heldout)), trained.manifest.model.vocab_size)
-    return heldout_by_source(tokens, data)
+    texts = heldout_by_source(tokens, data)
+    if trained.manifest.dpo_beta and not as_pairs:
+        return {name: only_chosen(pairs) for name, pairs in texts.items()}
+    return texts
 
 
 def heldout_questions(trained: TrainedModel, store: BlobStore) -> list[HeldoutQuestion]:
@@ -132,15 +140,22 @@ def heldout_questions(trained: TrainedModel, store: BlobStore) -> list[HeldoutQu
 
 
 def sample_documents(
-    trained: TrainedModel, source: Source, report: ReadReport, *, reading: ReadOptions, num_chars: int
+    trained: TrainedModel,
+    source: Source,
+    report: ReadReport,
+    *,
+    reading: ReadOptions,
+    num_chars: int,
+    as_pairs: bool = False,
 ) -> DocumentSample:
     """A random sample of a source. Raises DataError if it cannot be read."""
 
     def may_read_on(_: object = None) -> bool:
         return not source.is_remote or report.num_bytes <= MAX_DOWNLOAD_BYTES
 
+    reading = replace(reading.for_run(trained.manifest), reads_pairs=as_pairs)
     documents, num_read = reservoir_sample(
-        takewhile(may_read_on, read_source(source, report, reading=reading.for_run(trained.manifest))),
+        takewhile(may_read_on, read_source(source, report, reading=reading)),
         num_chars=num_chars,
         chunk_chars=max(_PASSAGE_CHARS, 4 * _site_manifest(trained).sequence_tokens),
     )
@@ -256,11 +271,6 @@ def _batches(model: TrainedModel, tokens: Tokens, *, name: str, longest_tokens: 
         return [*heldout_batches(tokens, sequence_tokens=length, num_sequences=max(1, _BATCH_TOKENS // length))]
     except DataError:
         raise DataError(f"the sample of {name} contains nothing to predict; raise --max-tokens") from None
-
-
-def mean_loss(trained: TrainedModel, batches: Sequence[Tensor]) -> float:
-    """The loss on all batches together, in nats per token."""
-    return LossSum.total(batch_losses(trained, batches)).mean
 
 
 def batch_losses(trained: TrainedModel, batches: Sequence[Tensor], *, limit_s: float = math.inf) -> list[LossSum]:

@@ -14,17 +14,12 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from llm_node.results.evaluation import (
-    batch_losses,
-    evaluation_set,
-    heldout_tokens,
-    mean_loss,
-    text_batches,
-)
+from llm_node.results.evaluation import evaluation_set
 from llm_node.results.export import export_model, gguf_contents, peft_layers, whole_settings
 from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.loader_check import as_loaded
+from llm_node.results.objective_loss import mean_loss, objective_batches, objective_losses
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.architectures.streaming import shallow_copy
@@ -38,7 +33,7 @@ from model.formats.weights import decode_tensors
 from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
-from node.storage.home import blobs_of
+from node.units import accuracy_text
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.routine_lines import Routine
 from protocol.helpers.safe_text import printable
@@ -55,11 +50,12 @@ MEASURING_ERRORS = KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeEr
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExportCheck:
-    """The model in an export, and its loss beside that of the trained weights, in nats per token.
+    """The model in an export, and its loss beside that of the trained weights, in nats per token or DPO pair.
 
     Attributes:
         batches: the held-out batches on which both losses were measured.
         limit_note: says how many tokens those have; empty if they are the whole held-out set.
+        pairs: with DPO, the export's score on those batches.
         is_float32: whether the export has the trained weights without rounding.
     """
 
@@ -70,6 +66,7 @@ class ExportCheck:
     batches: Sequence[Tensor]
     limit_note: str
     is_float32: bool
+    pairs: LossSum | None = None
 
     @property
     def answering(self) -> TrainedModel:
@@ -87,6 +84,16 @@ class ExportCheck:
     def loss_line(self) -> str:
         """The export's loss, for the terminal and the model card."""
         return f"{evaluation_set(self.exported).capitalize()} loss of the export: {self.loss:.3f}{self.limit_note}"
+
+    @property
+    def accuracy_lines(self) -> list[str]:
+        """With DPO, a sentence about the export's accuracy."""
+        if self.pairs is None:
+            return []
+        return [
+            f"DPO: {accuracy_text(self.pairs.accuracy)} on {self.pairs.num_tokens:,} {evaluation_set(self.exported)} pairs; "
+            "the initial model has 50 %."
+        ]
 
     @property
     def is_worse(self) -> bool:
@@ -153,9 +160,8 @@ def failure_reason(error: BaseException) -> str:
 def _measure(
     trained: TrainedModel, exported: TrainedModel, *, is_float32: bool, peer_loss: float | None
 ) -> ExportCheck:
-    assert trained.run_folder
-    batches = text_batches(trained, heldout_tokens(trained, blobs_of(trained.run_folder)))
-    losses = batch_losses(exported, batches, limit_s=MEASURING_S)
+    batches = objective_batches(trained)
+    losses = objective_losses(exported, batches, limit_s=MEASURING_S)
     total = LossSum.total(losses)
     is_complete = len(losses) == len(batches)
     if is_complete and peer_loss is not None and abs(total.mean - peer_loss) <= _SAME_LOSS:
@@ -168,7 +174,8 @@ def _measure(
         loss=total.mean,
         trained_loss=trained_loss,
         batches=batches[: len(losses)],
-        limit_note="" if is_complete else f" (on the first {total.num_tokens:,} tokens)",
+        limit_note="" if is_complete else f" (on the first {total.num_tokens:,} {trained.manifest.loss_unit}s)",
+        pairs=total if trained.manifest.dpo_beta else None,
         is_float32=is_float32,
     )
 
@@ -176,8 +183,9 @@ def _measure(
 def _card_section(check: ExportCheck, warnings: Sequence[str]) -> str:
     measured = (
         f"\n## Evaluation\n\n{check.loss_line}. That of the trained weights was {check.trained_loss:.3f}. Both are in nats "
-        "per token, and were computed in float32.\n"
+        f"per {check.trained.manifest.loss_unit}, and were computed in float32.\n"
     )
+    measured += "".join(f"\n{line}\n" for line in check.accuracy_lines)
     return measured + "".join(f"\n**Warning:** {warning}\n" for warning in warnings)
 
 

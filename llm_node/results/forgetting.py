@@ -81,7 +81,7 @@ class GeneralQuiz:
             if (prompt := prompter.prompt([{"role": "user", "content": question}]))
         }
         self._before: dict[str, Query] = {}
-        self._could_keep_skills = is_asked and not (manifest.data.rehearsal or manifest.stages)
+        self._could_keep_skills = is_asked and not (manifest.data.rehearsal or manifest.stages or manifest.dpo_beta)
         self._known_before: set[str] = set()
         self.for_trained = [*self._after.values()]
 

@@ -88,7 +88,7 @@ def _metadata(manifest: Manifest, options: ExportOptions, *, base: str) -> str:
     fields = {
         "library_name": library,
         "pipeline_tag": "text-generation",
-        "tags": ["llm-node"],
+        "tags": ["llm-node", "dpo"] if manifest.dpo_beta else ["llm-node"],
         "license": pretrained.licence if pretrained else "",
         "base_model": base,
         "base_model_relation": base and ("adapter" if options.adapter else "finetune"),
@@ -106,6 +106,8 @@ def _introduction(manifest: Manifest, *, base: str, precision: str) -> str:
         origin = f"It is a fine-tune of {source}, whose licence applies."
     if manifest.inner.lora_rank:
         origin += f" Only LoRA adapters of rank {manifest.inner.lora_rank} were trained."
+    if manifest.dpo_beta:
+        origin += f" They learnt from pairs of a chosen and a rejected answer, with DPO and β = {manifest.dpo_beta:g}."
     if manifest.initial_state.stored_bits == 4:
         origin += " They were trained on frozen weights in 4 bits, and fit only those weights."
     length = f"{'at least ' * manifest.has_local_data}{manifest.sequence_tokens:,}"

@@ -18,7 +18,7 @@ class StoredScore(BaseModel):
 
     Attributes:
         round: that of the measured weights.
-        loss: in nats per token; None if there is no finite one.
+        loss: in nats per token, or with DPO per pair; None if there is no finite one.
         asked: the number of scored answers, of which `right` were correct.
     """
 

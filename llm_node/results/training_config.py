@@ -103,6 +103,7 @@ def _manifest_options(manifest: Manifest) -> dict[str, Any]:
         "lora": inner.lora_rank,
         "base-bits": inner.lora_rank and state.stored_bits,
         "stages": len(manifest.stages),
+        "dpo": bool(inner.dpo_beta),
         "memorize": manifest.memorizes,
         "keep-skills": bool(manifest.data.rehearsal),
         "train-on": "all" * (manifest.data.train_on == "all"),

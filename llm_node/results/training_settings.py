@@ -19,6 +19,8 @@ def training_settings(manifest: Manifest) -> dict[str, str]:
     method = "all weights, from a pretrained model" if pretrained else "all weights, from scratch"
     if inner.lora_rank:
         method = f"LoRA of rank {inner.lora_rank} on a base in {manifest.initial_state.stored_bits} bits"
+    if inner.dpo_beta:
+        method = f"DPO with β = {inner.dpo_beta:g}, {method}"
     return {
         "model": (pretrained and pretrained.name) or model,
         "starts from": _start(manifest),

@@ -31,12 +31,14 @@ class Conversation:
         messages: each has a `role` (system, user, assistant or tool) and a string as `content`. The `arguments` of
             tool calls are dictionaries.
         answers: indexes of the assistant's messages that are trained on.
+        rejected: for DPO, the answer to which the last message is preferred.
     """
 
     messages: list[dict[str, Any]]
     tools: list[dict[str, Any]] | None
     answers: tuple[int, ...]
     place: SourcePlace
+    rejected: dict[str, Any] | None = None
 
     @property
     def system_prompt(self) -> str | None:
@@ -51,4 +53,5 @@ def plain_text(document: Document) -> str:
     """For a conversation, about the text that the simple chat template writes."""
     if isinstance(document, str):
         return document
-    return "".join(f"### {message['role'].capitalize()}:\n{message['content']}\n\n" for message in document.messages)
+    messages = [*document.messages, document.rejected] if document.rejected else document.messages
+    return "".join(f"### {message['role'].capitalize()}:\n{message['content']}\n\n" for message in messages)

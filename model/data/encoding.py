@@ -21,6 +21,7 @@ import numpy as np
 
 from model.data.chat_template import ChatTemplate
 from model.data.documents import Conversation, Document, SourcePlace, plain_text
+from model.data.pairs import join_pair
 from model.data.questions import question_line
 from model.data.reading.report import ReadReport
 from model.data.samples import Rendered, SampleWriter, TokenisedSample, TrainingSample, tokenise_samples
@@ -61,6 +62,7 @@ class Encoded(NamedTuple):
         question_line: what is stored of a conversation if it is held out (questions.py).
         file: the one that has the conversation.
         num_copies: how often that file has it, if the copies have been merged.
+        is_pair: whether it has a chosen and a rejected answer (pairs.py).
     """
 
     tokens: Tokens
@@ -74,6 +76,7 @@ class Encoded(NamedTuple):
     question_line: bytes = b""
     file: str = ""
     num_copies: int = 1
+    is_pair: bool = False
 
     @property
     def copy_key(self) -> tuple[str, bytes] | None:
@@ -156,6 +159,8 @@ class Encoder:
                 for item in batch:
                     if isinstance(item, str):
                         encoded: Encoded | None = self._text(item, next(plain))
+                    elif item.conversation.rejected:
+                        encoded = self._pair(item, samples, report)
                     else:
                         encoded = self._conversation(item, samples, report)
                     if encoded is not None:
@@ -239,6 +244,19 @@ class Encoder:
             place.file,
         )
 
+    def _pair(self, rendered: Rendered, tokenised: _Samples, report: ReadReport) -> Encoded | None:
+        """Both answers as one sample (pairs.py); None if that does not fit into a sequence."""
+        sides = [*islice(tokenised, len(rendered.samples))]
+        lengths = (offsets.num_starting_before(sample.spans[0].end) for ((sample, _, offsets),) in sides)
+        if (num_tokens := math.inf if rendered.num_too_long else sum(lengths)) > self._max_tokens:
+            reason = self._count_too_long(num_tokens, report, subject="the two conversations of a pair")
+            report.drop(reason, rendered.conversation)
+            return None
+        both = self._conversation(rendered, iter(sides), report)
+        assert both is not None
+        middle = np.flatnonzero(both.tokens == boundary(both.tokens.dtype))[2]
+        return both._replace(tokens=join_pair(both.tokens[:middle], both.tokens[middle:]), num_samples=1, is_pair=True)
+
     def _fit_to_context(
         self, sample: TrainingSample, ids: list[int], offsets: Offsets
     ) -> tuple[Tokens, TrainingSample]:
@@ -271,9 +289,9 @@ class Encoder:
     def _max_tokens(self) -> float:
         return self.limit_tokens + 1  # the last token is only predicted
 
-    def _count_too_long(self, num_tokens: float, report: ReadReport) -> str:
+    def _count_too_long(self, num_tokens: float, report: ReadReport, *, subject: str = "prompt and answer") -> str:
         """Tell the report the length that an answer needs. Returns the reason for dropping it."""
-        too_long = "prompt and answer are longer than"
+        too_long = f"{subject} are longer than"
         if self.context_tokens and num_tokens > self.context_tokens + 1:
             return (
                 f"{too_long} the model's context of {self.context_tokens:,} tokens; shorten them, or use another model"

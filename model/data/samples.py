@@ -14,10 +14,11 @@ enough: the end of a prompt can merge with its answer into another token. So `to
 
 import itertools
 import json
+import math
 import re
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -192,11 +193,16 @@ class SampleWriter:
         self._max_prompt_chars = _MAX_CHARS_PER_TOKEN * max(max_tokens, context_tokens)
 
     def write_all(self, conversations: Sequence[Conversation]) -> Iterator[Rendered | str]:
-        """For each conversation its samples, or the reason why it cannot be trained.
+        """For each conversation its samples, or the reason why it cannot be trained. A pair has one for each answer.
 
         Raises:
             DataError: the template has exceeded a limit.
         """
+        results = self._write_sides([side for chat in conversations for side in _sides(chat)])
+        for chat in conversations:
+            yield _as_pair(chat, next(results), next(results)) if chat.rejected else next(results)
+
+    def _write_sides(self, conversations: Sequence[Conversation]) -> Iterator[Rendered | str]:
         plain = [*map(self._without_markers, conversations)]
         results = self._write_plain([chat for chat in plain if not isinstance(chat, str)])
         for given, chat in zip(conversations, plain, strict=True):
@@ -241,7 +247,9 @@ class SampleWriter:
         if not numbers:
             raise UnusableRecordError(_NO_ANSWER)
         rendered = Rendered(conversation)
-        answers = self._in_windows(_Turns(messages), numbers, conversation.tools, ready)
+        # In windows, the two answers of a pair could get different prompts.
+        length = _LengthCheck(self._tokenizer, math.inf if conversation.rejected else self._max_tokens)
+        answers = self._in_windows(_Turns(messages), numbers, conversation.tools, ready, length)
         for first_turn, window in itertools.groupby(answers, key=lambda answer: answer[0]):
             samples: list[TrainingSample] = []
             for _, turn in window:
@@ -259,10 +267,9 @@ class SampleWriter:
         return rendered
 
     def _in_windows(
-        self, turns: _Turns, numbers: list[int], tools: object, ready: dict[int, _Texts]
+        self, turns: _Turns, numbers: list[int], tools: object, ready: dict[int, _Texts], length: _LengthCheck
     ) -> Iterator[tuple[int, _RenderedTurn]]:
         """For each of these messages, the first turn of its window, and that window up to the message."""
-        length = _LengthCheck(self._tokenizer, self._max_tokens)
         first = 0
         for number in numbers:
             own = turns.turn_of(number)
@@ -402,6 +409,26 @@ class SampleWriter:
             elif message["content"] not in turn.text:
                 changes.append(_changed_prompt(f"trims a {role} message"))
         return [*dict.fromkeys(changes)]
+
+
+def _sides(conversation: Conversation) -> list[Conversation]:
+    if not conversation.rejected:
+        return [conversation]
+    return [conversation, replace(conversation, messages=[*conversation.messages[:-1], conversation.rejected])]
+
+
+def _as_pair(pair: Conversation, chosen: Rendered | str, rejected: Rendered | str) -> Rendered | str:
+    if isinstance(chosen, str) or isinstance(rejected, str):
+        return chosen if isinstance(chosen, str) else rejected
+    if any(sum(len(sample.spans) for sample in side.samples) + side.num_too_long != 1 for side in (chosen, rejected)):
+        return "an answer of the pair has the markers of further turns; remove them"
+    return Rendered(
+        pair,
+        chosen.samples + rejected.samples,
+        [*dict.fromkeys(chosen.changes + rejected.changes)],
+        chosen.num_too_long + rejected.num_too_long,
+        chosen.first_messages,
+    )
 
 
 def _requests(messages: Sequence[Message], tools: object) -> list[RenderRequest]:

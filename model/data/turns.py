@@ -37,7 +37,11 @@ class TurnHashes(NamedTuple):
 
 
 def turn_hashes(conversation: Conversation) -> TurnHashes:
-    """The hashes of a conversation."""
+    """The hashes of a conversation. The pairs of one prompt form a group, and none is a prefix."""
+    if conversation.rejected:
+        prompt = hashlib.sha256(repr((conversation.tools, conversation.messages[:-1])).encode()).digest()
+        whole = hashlib.sha256(prompt + repr((conversation.messages[-1], conversation.rejected)).encode()).digest()
+        return TurnHashes(whole[: 2 * HASH_BYTES], turns=(prompt[:HASH_BYTES],) * 2)
     exact = hashlib.sha256(repr(conversation.tools).encode())
     loose = exact.copy()
     trained = set(conversation.answers)

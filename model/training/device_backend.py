@@ -14,6 +14,7 @@ from model.architectures.transformer import trained_parameters
 from model.evaluate import LossSum
 from model.formats.rehearsal_file import read_rehearsal
 from model.training.choose_precision import late_compiling
+from model.training.dpo import Dpo
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import initial_model, mapped_initial_model
@@ -57,12 +58,14 @@ class DeviceBackend:
         trained = [*trained_parameters(self.model).values()]
         self._noisy = NoisyGradient(trained, noise=recipe.noise) if recipe.noise else None
         self.graphs = Graphs(recipe.device, is_on=recipe.replays)
-        objective = Objective()
+        mixed = MixedPrecision(recipe.device, recipe.precision)
+        self._dpo = Dpo(manifest, self.model, mixed=mixed, in_parts=self._in_parts) if manifest.dpo_beta else None
+        objective = self._dpo or Objective()
         if rehearsal := read_rehearsal(manifest, store):
             objective = KeepingObjective(rehearsal, device=recipe.device, has_noise=bool(recipe.noise))
         passes = Passes(
             self._on_device,
-            mixed=MixedPrecision(recipe.device, recipe.precision),
+            mixed=mixed,
             graphs=self.graphs,
             objective=objective,
             one_pass=self._one_pass,
@@ -111,9 +114,17 @@ class DeviceBackend:
         return self._total_loss(batches)
 
     def _total_loss(self, batches: list[Tensor]) -> LossSum:
-        max_workers = self.gradients.micro_batch_size // self.gradients.part_sequences
+        if self._dpo is not None:
+            return self._dpo.measure(torch.cat(batches))
         with self._one_pass():
-            return LossSum.total(in_threads(self._summed_loss, batches, max_workers=max_workers))
+            return LossSum.total(in_threads(self._summed_loss, batches, max_workers=self._max_workers))
+
+    @property
+    def _max_workers(self) -> int:
+        return self.gradients.micro_batch_size // self.gradients.part_sequences
+
+    def _in_parts(self, work: Callable[[Tensor], Tensor], sequences: Tensor) -> list[Tensor]:
+        return in_threads(work, torch.split(sequences, self.loss_batch_size), max_workers=self._max_workers)
 
     @torch.no_grad()  # in each thread
     def _summed_loss(self, batch: Tensor) -> LossSum:

@@ -165,6 +165,10 @@ class FullModelLearner(Learner):
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float:
         return LossSum.total(self._heldout_losses(weights).values()).mean
 
+    def accuracy_at(self, loss: float) -> float | None:
+        totals = (LossSum.total(losses.values()) for _, losses in self._known_losses if self.manifest.dpo_beta)
+        return next((total.accuracy for total in totals if total.mean == loss), None)
+
     def local_loss(self, weights: Mapping[str, Tensor]) -> float | None:
         if self.local_heldout is None:
             return None

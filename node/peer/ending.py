@@ -470,7 +470,8 @@ class Ending:
         if loss is not None:
             session, losses = self._session, self._training.losses
             local = await self._snapshots.learner.measure_local_loss()
-            session.progress.count_heldout_loss(loss, self._round, local_loss=local)
+            accuracy = self._snapshots.learner.accuracy_at(loss)
+            session.progress.count_heldout_loss(loss, self._round, local_loss=local, accuracy=accuracy)
             own = loss if local is None else self._run.lowest_site_loss(local)
             losses.count_final_loss(own, train_loss=session.progress.train_loss, manifest=session.manifest)
             report_divergence(losses, manifest=session.manifest, progress=session.progress, events=session.events)

@@ -30,10 +30,10 @@ def worse_model_warning(manifest: Manifest) -> str:
     lower = f"--set inner.lr={manifest.inner.lr / 3:.1g}"
     if manifest.memorizes:
         return f"The run has made the model worse; train again with {lower}."
-    return (
-        f"The run has made the model worse on held-out data; train again with more data, fewer --epochs, or {lower}. "
-        f"{MEMORIZE_REMEDY}."
+    warning = (
+        f"The run has made the model worse on held-out data; train again with more data, fewer --epochs, or {lower}."
     )
+    return warning if manifest.dpo_beta else f"{warning} {MEMORIZE_REMEDY}."
 
 
 def is_worse(*, before: float | None, after: float | None) -> bool:
@@ -56,7 +56,7 @@ def little_change_warning(manifest: Manifest, *, before: float | None, after: fl
 
 def may_need_memorizing(manifest: Manifest) -> bool:
     """Whether `--memorize` is a possible remedy if the held-out loss of this run does not fall."""
-    return manifest.kind != "custom" and not manifest.memorizes
+    return manifest.kind != "custom" and not (manifest.memorizes or manifest.dpo_beta)
 
 
 def _warning(manifest: Manifest, *, before: float | None, after: float | None, num_steps: int) -> str:

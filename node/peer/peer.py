@@ -256,6 +256,7 @@ class Participant(ABC):
             time_s=self.session.compute.account.totals_s(),
             finished=False,
             initial_loss=progress.initial_loss,
+            loss_unit=self.manifest.loss_unit,
             evaluation_set=progress.local_set or self.manifest.evaluation_set,
             unit=self.manifest.unit,
             privacy=self._workload.privacy(),

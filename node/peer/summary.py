@@ -27,6 +27,7 @@ class Summary:
     """Whether the bootstrap node has approved this peer's final model."""
     initial_loss: float | None = None
     """`heldout_loss_start`, if that was measured on the weights that the run began with."""
+    loss_unit: str = "token"
     evaluation_set: str = "held-out"
     """What the two losses are measured on."""
     unit: str = "tokens"

@@ -13,7 +13,7 @@ from node.rounds.learner import Learner, OnLoss
 from node.swarm.progress import Progress
 from node.swarm.run_state import RunState
 from node.swarm.time_left import FORWARD_FRACTION, curve_part
-from node.units import loss_text
+from node.units import accuracy_text, loss_text
 
 EVALUATION_FRACTION = 0.02
 """Measuring the held-out loss may take this fraction of a peer's computing time. So slow machines measure it only after every
@@ -101,11 +101,13 @@ class HeldoutEvaluation:
         self._budget.spent_s += loop.time() - started_s
         self._budget.cost_s = max(loop.time() - started_s, self._budget.cost_s / 2)  # a cached loss takes no time
         if loss is not None:
-            progress.count_heldout_loss(loss.mean, round, local_loss=loss.local)
+            accuracy = self._learner.accuracy_at(loss.mean)
+            progress.count_heldout_loss(loss.mean, round, local_loss=loss.local, accuracy=accuracy)
             sources = ", ".join(f"{name} {value:.3f}" for name, value in (loss.sources or {}).items())
             text = f"Round {round}: {self._run.manifest.evaluation_set} loss {loss_text(loss.mean)}" + (
                 f" ({sources})" if sources else ""
             )
+            text += "" if accuracy is None else f", {accuracy_text(accuracy)}"
             self._events.detail("heldout_loss", text, round=round, loss=float(f"{loss.mean:.4f}"), sources=loss.sources)
             own = loss.mean if loss.local is None else self._run.lowest_site_loss(loss.local)
             self._state.losses.count_loss(own, train_loss=progress.train_loss, manifest=manifest)

@@ -126,6 +126,10 @@ class Learner(ABC):
     def evaluate(self, weights: Mapping[str, Tensor] | None = None) -> float | None:
         """The held-out loss of these weights, or of the current ones; None if this learner has no loss."""
 
+    def accuracy_at(self, loss: float) -> float | None:
+        """With DPO, the accuracy of the weights on which this peer has recently measured this held-out loss."""
+        return None
+
     def local_loss(self, weights: Mapping[str, Tensor]) -> float | None:
         """The loss on `local_heldout`; None if there is none."""
         return None

@@ -105,6 +105,8 @@ class RunStatus(Message):
     """Whether strangers can join."""
     is_custom: bool
     """Whether the peers train the organiser's own model in a script. Otherwise losses are in nats per token."""
+    has_dpo: bool = False
+    """Whether the run trains pairs with DPO. Losses are then in nats per pair."""
     unit: ShortText
     """What all fields with `tokens` in their name count, in the plural."""
     has_loss: bool
@@ -245,6 +247,8 @@ class SwarmStatus(Message):
     heldout_round: Count | None
     heldout_age_s: Seconds | None = None
     """Seconds since the newest of these measurements."""
+    heldout_accuracy: Rate | None = None
+    """With DPO, the mean of these peers' accuracies on the held-out pairs."""
     lowest_trusted_loss: Loss | None
     """The lowest held-out loss of a trusted peer in that round. The notice about overfitting compares these."""
     has_diverged: bool

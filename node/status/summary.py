@@ -139,6 +139,7 @@ class _Losses(NamedTuple):
     heldout_round: int | None = None
     lowest_trusted_loss: float | None = None
     heldout_age_s: float | None = None
+    heldout_accuracy: float | None = None
 
 
 class _DocumentBuilder:
@@ -174,7 +175,8 @@ class _DocumentBuilder:
         self._sites = Sites(known_sites(self._seen, facts, now_s=now_s), facts, round=self._round)
         self._usual_lag_rounds = usual_lag_rounds(self._times)
         # An untrained model guesses uniformly, with a loss of ln(vocab_size). A bad start may double it, but not more.
-        self._max_loss = 2.0 * guessing_loss(self._manifest)
+        # An overfitted model is confidently wrong, so an honest DPO loss can be far above that of guessing.
+        self._max_loss = math.inf if self._manifest.dpo_beta else 2.0 * guessing_loss(self._manifest)
 
     def document(self, curve: Curve) -> StatusDocument:
         control = self._facts.control
@@ -232,6 +234,7 @@ class _DocumentBuilder:
             round_s=self._times.length_s(self._round),
             is_open=manifest.is_open and self._facts.control.admits_strangers,  # unless that was revoked
             is_custom=manifest.kind == "custom",
+            has_dpo=bool(manifest.dpo_beta),
             unit=manifest.unit,
             has_loss=manifest.has_loss,
             evaluation_set=manifest.evaluation_set,
@@ -365,7 +368,11 @@ class _DocumentBuilder:
         mean = fmean(seen.losses[newest] for seen in measured[newest])
         trusted = [seen.losses[newest] for seen in measured[newest] if seen.record.is_trusted]
         age_s = min(self._heldout_age_s(seen.record) for seen in measured[newest])
-        return _Losses(train_loss, mean, newest, min(trusted, default=None), age_s)
+        records = (seen.record for seen in measured[newest] if isinstance(seen.record, TrainerRecord))
+        accuracies = [record.heldout_accuracy for record in records if record.heldout_accuracy is not None]
+        return _Losses(
+            train_loss, mean, newest, min(trusted, default=None), age_s, fmean(accuracies) if accuracies else None
+        )
 
     def _heldout_age_s(self, record: PeerRecord) -> float:
         seen = self._store.current[PeerId(record.peer)]

@@ -275,7 +275,10 @@ class _DocumentCollector(Collector):
         info = GaugeMetricFamily("llm_node_run_info", "The run", labels=["run", "name", "partners", "unit"])
         info.add_metric([run.id, run.name, run.partners, run.unit], 1)
         yield info
-        words = {"Unit": run.unit.capitalize(), "loss_unit": "" if run.is_custom else " in nats per token"}
+        words = {
+            "Unit": run.unit.capitalize(),
+            "loss_unit": "" if run.is_custom else f" in nats per {'pair' if run.has_dpo else 'token'}",
+        }
         for field, text in _SWARM_GAUGES.items():
             if (value := getattr(swarm, field)) is not None:
                 yield GaugeMetricFamily(f"llm_node_swarm_{field}", text.format_map(words), value=value)

@@ -227,6 +227,7 @@ class Announcement:
             "train_loss": None if progress.is_catching_up else _reportable(progress.train_loss),
             "gradient_norm": progress.gradient_norm,
             "heldout_loss": _reportable(progress.reported_loss),
+            "heldout_accuracy": progress.heldout_accuracy,
             "heldout_round": progress.heldout_round,
             "trained_at_s": self._changed_at_s("training", progress.session_tokens),
             "measured_at_s": self._changed_at_s("held-out", (progress.heldout_round, progress.heldout_loss)),

@@ -174,6 +174,8 @@ class Progress:
     local_set: str = ""
     """The name of this peer's `LocalHeldout`."""
     heldout_round: int | None = None
+    heldout_accuracy: float | None = None
+    """With DPO, the accuracy that belongs to `heldout_loss`."""
     first_heldout_loss: float | None = None
     initial_loss: float | None = None
     """The held-out loss of the weights that the run began with, if this peer has measured it."""
@@ -251,12 +253,15 @@ class Progress:
         before = 1.0 if self.average_fraction is None else self.average_fraction
         self.average_fraction = before + (fraction - before) / AVERAGE_WINDOW
 
-    def count_heldout_loss(self, loss: float, round: int, *, local_loss: float | None = None) -> None:
+    def count_heldout_loss(
+        self, loss: float, round: int, *, local_loss: float | None = None, accuracy: float | None = None
+    ) -> None:
         """Note the losses on the run's held-out set and on `local_set` that were measured after `round` rounds."""
         shown = loss if local_loss is None else local_loss
         if not (math.isfinite(loss) and math.isfinite(shown)):
             return
         self.heldout_loss, self.heldout_round = shown, round
+        self.heldout_accuracy = accuracy
         self._heldout_losses.append((round, loss))
         if self.first_heldout_loss is None:
             self.first_heldout_loss = shown
@@ -268,7 +273,7 @@ class Progress:
 
     def forget_losses(self) -> None:
         """Call this after a rollback, because the losses and exchanges are those of discarded weights."""
-        self.train_loss = self.gradient_norm = self.heldout_loss = self.heldout_round = None
+        self.train_loss = self.gradient_norm = self.heldout_loss = self.heldout_round = self.heldout_accuracy = None
         self._heldout_losses.clear()
         self.recent.clear()
 

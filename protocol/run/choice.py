@@ -15,7 +15,7 @@ from typing import NamedTuple, Self
 from protocol.run.control import Control
 from protocol.run.ledger import COMPLETE_FRACTION
 from protocol.run.local_losses import SiteLosses
-from protocol.run.loss_scale import damage_margin, guessing_loss, loss_noise, loss_tolerance
+from protocol.run.loss_scale import damage_margin, guessing_loss, heldout_noise, loss_noise, loss_tolerance
 from protocol.run.manifest import Manifest
 from protocol.run.rollbacks import is_undone
 from protocol.run.round_times import RoundTimes
@@ -116,7 +116,7 @@ class LossPolicy:
         has_scripts = manifest.kind == "custom"
         return cls(
             is_at_end=final_round > 0,
-            noise=0.0 if has_scripts else loss_noise(num_tokens or manifest.data.heldout_tokens),
+            noise=0.0 if has_scripts else heldout_noise(manifest, num_tokens),
             has_scripts=has_scripts,
             has_local_data=manifest.has_local_data,
             guessing_loss=guessing_loss(manifest),

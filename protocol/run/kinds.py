@@ -79,6 +79,10 @@ class LanguageModelManifest(Manifest):
         return self.data.memorizes
 
     @property
+    def dpo_beta(self) -> float:
+        return self.inner.dpo_beta
+
+    @property
     def has_local_data(self) -> bool:
         return self.data.kind == "local"
 
@@ -100,6 +104,8 @@ class LanguageModelManifest(Manifest):
     def why_only_trusted(self) -> str:
         if self.data.kind == "local":
             return "strangers could learn about the volunteers' local data from the weights"
+        if self.dpo_beta:
+            return "a damaged model can have a low DPO loss, so a stranger's work cannot be checked"
         return super().why_only_trusted
 
     @model_validator(mode="after")
@@ -123,6 +129,19 @@ class LanguageModelManifest(Manifest):
             raise ValueError("inner.sequence_tokens must not exceed model.max_sequence_tokens")
         if self.data.heldout_tokens <= self.inner.sequence_tokens:
             raise ValueError("inner.sequence_tokens must be less than data.heldout_tokens (`init --heldout-tokens`)")
+        return self
+
+    @model_validator(mode="after")
+    def _dpo_is_possible(self) -> Self:
+        problems = {
+            "a model in stages cannot train with --dpo; leave out --stages": self.stages,
+            "--dpo needs adapters, because the frozen model is its reference; add --lora 16": not self.inner.lora_rank,
+            "--dpo needs pairs that all peers share; name their file with --data": self.data.kind != "files",
+            "data.rehearsal does not work with DPO; remove it": self.data.rehearsal,
+            "--dpo compares only the answers; leave out --train-on": self.data.train_on == "all",
+        }
+        if self.dpo_beta and (problem := next((text for text, applies in problems.items() if applies), "")):
+            raise ValueError(problem)
         return self
 
 

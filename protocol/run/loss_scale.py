@@ -13,15 +13,19 @@ MIN_RISE = 0.01
 MAX_PUBLIC_RISE = 0.5
 MIN_PUBLIC_RISE_NATS = 1.0
 FEW_TOKENS = 1000
+TOKENS_PER_PAIR = 4
+"""The DPO loss of a pair varies by about half a nat, and so like the mean loss of this many tokens."""
 
 
 def has_known_loss_scale(manifest: Manifest) -> bool:
-    """Whether the loss is in nats per token. Otherwise it may have any size and sign."""
+    """Whether the loss is in nats per token or pair. Otherwise it may have any size and sign."""
     return manifest.kind != "custom"
 
 
 def guessing_loss(manifest: Manifest) -> float:
     """The loss of random guessing; infinite if it is not known."""
+    if manifest.dpo_beta:
+        return math.log(2)
     return math.log(manifest.model.vocab_size) if has_known_loss_scale(manifest) else math.inf
 
 
@@ -39,6 +43,13 @@ def loss_noise(num_tokens: int) -> float:
     """A loss on n < FEW_TOKENS tokens is too noisy to rank similar checkpoints, so it may be 1 / √n nats higher.
     Otherwise a small run could end, by chance, with a checkpoint that has not yet learnt its answers."""
     return 1 / math.sqrt(num_tokens) if 0 < num_tokens < FEW_TOKENS else 0.0
+
+
+def heldout_noise(manifest: Manifest, num_tokens: int = 0) -> float:
+    """The `loss_noise` of a language model on this many tokens; by default, on its held-out set."""
+    if manifest.dpo_beta:
+        return loss_noise(TOKENS_PER_PAIR * manifest.data.heldout_pairs)
+    return loss_noise(num_tokens or manifest.data.heldout_tokens)
 
 
 def damage_margin(loss: float, guessing_loss: float) -> float:

@@ -32,6 +32,8 @@ from protocol.run.sync_methods import (
 from protocol.version import STORED_FORMAT
 from protocol.wire.messages import Hash, PeerIdText
 
+DPO_BETA = 0.1
+"""What `--dpo` sets. The paper and trl use it too."""
 MAX_SOURCES = 32
 MAX_TRAINED_TOKENS = 2048
 MAX_SEQUENCE_TOKENS = 131_072
@@ -231,6 +233,8 @@ class DataSpec(Section):
     """Merkle root of the held-out tokens on which every peer measures the loss."""
     heldout_tokens: int = Field(ge=17, le=4_194_304)
     """Number of held-out tokens."""
+    heldout_pairs: int = Field(default=0, ge=0, le=4_194_304)
+    """With DPO, the number of held-out pairs."""
     questions: Hash | None = None
     """Merkle root of the held-out conversations as messages, with which the model is prompted; left out for plain text."""
     rehearsal: Hash | None = None
@@ -285,6 +289,9 @@ class InnerSpec(Section):
     """Weight decay, applied to matrices and not to norms. Peers lower it by themselves when others join."""
     lora_rank: int = Field(default=0, ge=0, le=1024)
     """Train only adapters of this rank (LoRA) instead of a pretrained model's own weights; 0 trains the full model."""
+    dpo_beta: float = Field(default=0.0, ge=0.0, le=10.0)
+    """Above 0, the run trains pairs of a chosen and a rejected answer with DPO (`--dpo` sets 0.1). With a higher value, the
+    model stays closer to the one that it began with."""
     trained_tokens: list[int] = Field(default=[], max_length=MAX_TRAINED_TOKENS)
     """With adapters, the ids of the tokens whose rows of embedding and head are trained too, in ascending order. `init`
     chooses the added tokens that the data uses and the model has never learnt."""
@@ -666,6 +673,16 @@ class Manifest(Section):
     def memorizes(self) -> bool:
         """See `DataSpec.memorizes`."""
         return False
+
+    @property
+    def dpo_beta(self) -> float:
+        """See `InnerSpec.dpo_beta`."""
+        return 0.0
+
+    @property
+    def loss_unit(self) -> str:
+        """The losses of a language model are in nats per one of these."""
+        return "pair" if self.dpo_beta else "token"
 
     @property
     def has_local_data(self) -> bool:

@@ -629,6 +629,8 @@ class TrainerRecord(WeightsRecord):
     heldout_loss: Loss | None = None
     """Loss on the held-out data after `heldout_round` rounds, in nats per token."""
     heldout_round: Round | None = None
+    heldout_accuracy: Annotated[float, Field(ge=0.0, le=1.0)] | None = _OMITTED
+    """With DPO, the accuracy on the held-out pairs. The losses are then in nats per pair."""
     trained_at_s: UnixTime | None = _OMITTED
     measured_at_s: UnixTime | None = _OMITTED
     """When `train_loss` and `heldout_loss` were last measured, by the peer's clock. None means `sent_at_s`."""

@@ -11,7 +11,7 @@ import torch
 
 from bootstrap.checkpoints.auditing import checkpoint_weights
 from llm_node.results.chat import Chat
-from llm_node.results.evaluation import mean_loss
+from llm_node.results.objective_loss import mean_loss
 from llm_node.results.trained_model import Sampling, load_trained
 from model.architectures.streaming import frozen_matrices, place
 from model.training.initial_model import mapped_initial_model

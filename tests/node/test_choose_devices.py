@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -34,11 +35,15 @@ def choice(manifest: Manifest, options: PeerOptions = AUTO) -> tuple[str, int]:
 
 
 @pytest.mark.expects_warning("this peer does not use cuda")
-def test_several_gpus_train_together_except_with_noise_or_stages(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_several_gpus_train_together_except_with_noise_stages_or_dpo(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     pretend_gpus(monkeypatch, *[FakeGpu()] * 4)
     manifest = run[0].manifest
     assert choice(manifest) == ("cuda:0", 4)
     assert choice(manifest, replace(AUTO, noise=1.0)) == choice(in_stages(manifest, 2)) == ("cuda:0", 1)
+    with_dpo = manifest.model_copy(update={"inner": manifest.inner.model_copy(update={"dpo_beta": 0.1})})
+    assert choice(with_dpo) == ("cuda:0", 1)
+    with pytest.raises(UserError, match="DPO, which runs on one device; join without torchrun"):
+        choose_devices(with_dpo, replace(AUTO, cluster=Mock(spec=Cluster)))
 
 
 @pytest.mark.slow_after(1)

@@ -19,6 +19,7 @@ from llm_node.cli.options import (
     AnswerColumnOption,
     BaseBitsOption,
     DaysOption,
+    DpoOption,
     EpochsOption,
     EventsOption,
     FromScratchOption,
@@ -76,6 +77,7 @@ _LANGUAGE_OPTIONS = (
     "from_scratch",
     "lora",
     "lr",
+    "dpo",
     "base_bits",
     "data",
     "prompt_column",
@@ -137,6 +139,7 @@ def init(
             "books:0.3 --data code:0.7` [default: stdlib]",
         ),
     ] = None,
+    dpo: DpoOption = False,
     memorize: MemorizeOption = False,
     keep_skills: KeepSkillsOption = False,
     epochs: EpochsOption = None,
@@ -223,7 +226,7 @@ def init(
         is_open=is_open,
         length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
         overrides={"sync.outer_optimizer": outer_optimizer}
-        | run_settings(settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr),
+        | run_settings(settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr, dpo=dpo),
     )
     _refuse_given(context, _LANGUAGE_OPTIONS if weights else ("unit", "loss"), "with" if weights else "without")
     if weights is not None:

@@ -20,6 +20,7 @@ from llm_node.cli.options import (
     BaseBitsOption,
     CompileOption,
     DaysOption,
+    DpoOption,
     EpochsOption,
     FromScratchOption,
     HeldoutOption,
@@ -92,6 +93,7 @@ def train(
         ),
     ] = None,
     name: Annotated[str, typer.Option("--name", help="Name of the run [default: that of the data]")] = "",
+    dpo: DpoOption = False,
     memorize: MemorizeOption = False,
     keep_skills: KeepSkillsOption = False,
     epochs: EpochsOption = None,
@@ -191,7 +193,7 @@ def train(
     A default length may grow if other peers join.
     """
     overrides = {"sync.outer_optimizer": outer_optimizer} | run_settings(
-        settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr
+        settings, lora=lora, stages=stages, min_peers=min_peers, lr=lr, dpo=dpo
     )
     if seed is not None:
         overrides = {"inner.is_repeatable": True} | overrides

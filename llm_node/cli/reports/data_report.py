@@ -123,6 +123,11 @@ def source_warnings(results: Sequence[SourceResult]) -> list[str]:
                 f"warning: {result.name} has possible secrets, which were not changed. Check the lines named above. The data "
                 "stays on this machine until you agree to share it, with --share-secrets of train, bootstrap or amend."
             )
+        if result.read.num_unused_rejected and result.use.is_trained:
+            lines.append(
+                f"warning: The rejected answers of {result.name} are unused ({result.read.num_unused_rejected:,}), so only the "
+                "chosen ones are trained. A run with --dpo learns from both."
+            )
         counts = result.counts
         fractions = {
             "its examples as duplicates; check the files and the chosen columns, or repeat conversations within one file": (
@@ -148,7 +153,8 @@ def sample_lines(result: SourceResult, tokenizer: Tokenizer) -> list[str]:
     if result.sample is None:
         return []
     sample = textwrap.indent(marked_sample(result.sample.tokens, tokenizer), "| ", lambda line: True)
-    return ["A sample as the model sees it, with the trained part in [[ ]]:", *sample.split("\n")]
+    marked = "the chosen and then the rejected answer" if result.sample.is_pair else "the trained part"
+    return [f"A sample as the model sees it, with {marked} in [[ ]]:", *sample.split("\n")]
 
 
 def _repetition(epochs: float) -> str:

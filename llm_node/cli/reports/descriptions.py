@@ -151,7 +151,7 @@ def summary_lines(summary: Summary) -> list[str]:
     ]
     if summary.heldout_loss_start is not None and summary.heldout_loss_end is not None:
         change = f"{summary.heldout_loss_start:.3f} → {summary.heldout_loss_end:.3f}"
-        lines.append(f"{summary.evaluation_set.capitalize()} loss {change} nats per token.")
+        lines.append(f"{summary.evaluation_set.capitalize()} loss {change} nats per {summary.loss_unit}.")
     if summary.privacy:
         lines.append(summary.privacy)
     if summary.hand_over_problem and not summary.has_missed_end:

@@ -21,7 +21,17 @@ from node.status.document import (
     display_name,
 )
 from node.status.sites import site_line
-from node.units import count, duration, epochs_done_text, format_ranges, gibibytes, loss_text, size, speed_text
+from node.units import (
+    accuracy_text,
+    count,
+    duration,
+    epochs_done_text,
+    format_ranges,
+    gibibytes,
+    loss_text,
+    size,
+    speed_text,
+)
 
 _MAX_ROWS = 20
 _NAME_CHARS = 18
@@ -87,6 +97,7 @@ def _swarm_line(swarm: SwarmStatus, run: RunStatus) -> Text:
         age_s = swarm.heldout_age_s or 0.0
         age = f", {duration(age_s)} old" * (age_s >= _OLD_S)
         heldout = f"{run.evaluation_set} loss {loss_text(swarm.heldout_loss)} (round {swarm.heldout_round}{age})"
+        heldout += "" if swarm.heldout_accuracy is None else f", {accuracy_text(swarm.heldout_accuracy)}"
     activity = [f"{swarm.training} of {swarm.peers} peers training", f"{speed_text(swarm.tokens_per_s)} {run.unit}/s"]
     activity += [f"waiting for {', '.join(swarm.awaited_sites)}"] * bool(swarm.awaited_sites)
     is_unverified = swarm.claimed_tokens > swarm.tokens

@@ -4,10 +4,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from llm_node.cli.reports.answers import example_lines, forgetting_lines, score_lines
-from llm_node.results.evaluation import evaluation_set, mean_loss, starting_model
+from llm_node.results.evaluation import evaluation_set, starting_model
 from llm_node.results.export_check import ExportCheck
 from llm_node.results.final_answers import final_answers
-from llm_node.results.score_notes import note_results
+from llm_node.results.objective_loss import mean_loss
+from llm_node.results.score_notes import note_pair_results, note_results
 from llm_node.results.trained_model import TrainedModel
 from node.peer.little_change import is_worse, little_change_warning
 from node.storage.home import blobs_of
@@ -39,9 +40,12 @@ def result_lines(
         return
     before = mean_loss(start, check.batches) if before is None else before
     yield from _loss_lines(trained, folder, before=before, after=check.loss, note=check.limit_note)
+    yield from check.accuracy_lines
     answers = final_answers(start, trained)
     num_general = answers.general.num_correct if answers.general and answers.general.is_complete else None
-    note_results(trained, [(evaluation_set(trained), check.loss, answers.score)], general=num_general)
+    name = evaluation_set(trained)
+    note_results(trained, [] if check.pairs else [(name, check.loss, answers.score)], general=num_general)
+    note_pair_results(trained, {name: check.pairs} if check.pairs else {})
     if not answers.examples:
         yield "Example answers are left out, because the model writes too slowly here."
     for example in answers.examples if is_verbose else answers.examples[:1]:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from kernels.cross_entropy import cross_entropy
+from kernels.cross_entropy import cross_entropies, cross_entropy
 from kernels.float_matmul import add_matmul
 from kernels.frozen_matrix import matmul, matmul_transposed
 from model.architectures.activation_memory import chunk_positions
@@ -38,9 +38,17 @@ class HeadInput(NamedTuple):
 
     def summed(self, chunk_loss: ChunkLoss) -> Tensor:
         """The sum of `chunk_loss` over all positions, an fp32 scalar that can be differentiated."""
+        return self._losses(chunk_loss, is_summed=True)
+
+    def cross_entropies(self, targets: Tensor) -> Tensor:
+        """The fp32 cross entropy [N] of each of the `targets`, or 0 for a negative one. The head must be frozen."""
+        assert not (self.weight.requires_grad and torch.is_grad_enabled())
+        return self._losses(lambda logits, chunk: cross_entropies(logits, targets[chunk], self.cap), is_summed=False)
+
+    def _losses(self, chunk_loss: ChunkLoss, *, is_summed: bool) -> Tensor:
         weight = self.weight if torch.is_grad_enabled() else self.weight.detach()  # else its gradient would be computed
         ids, trained = (None, None) if self.token_rows is None else self.token_rows.added_to(weight)
-        loss: Tensor = _ChunkedLoss.apply(self.hidden, weight, trained, ids, chunk_loss)
+        loss: Tensor = _ChunkedLoss.apply(self.hidden, weight, trained, ids, chunk_loss, is_summed)
         return loss
 
 
@@ -89,7 +97,10 @@ def head_loss(
 
 
 class _ChunkedLoss(torch.autograd.Function):
-    """Loss and gradients, computed chunk by chunk in the forward pass. The backward pass only scales the gradients."""
+    """Loss and gradients, computed chunk by chunk in the forward pass. The backward pass only scales the gradients.
+
+    Unless `is_summed`, each position has its own loss, and so its own scale.
+    """
 
     @staticmethod
     def forward(
@@ -99,11 +110,13 @@ class _ChunkedLoss(torch.autograd.Function):
         trained: Tensor | None,
         ids: Tensor | None,
         chunk_loss: ChunkLoss,
+        is_summed: bool,
     ) -> Tensor:
         grad_hidden = torch.empty_like(hidden) if ctx.needs_input_grad[0] else None
         grad_weight = torch.zeros_like(weight, dtype=torch.float32) if ctx.needs_input_grad[1] else None
-        grad_trained = torch.zeros_like(trained) if trained is not None and ctx.needs_input_grad[2] else None
-        total = torch.zeros((), dtype=torch.float32, device=hidden.device)
+        needs_rows = trained is not None and ctx.needs_input_grad[2]
+        grad_rows: list[Tensor] = []  # the gradients of the logits of the trained rows
+        total = torch.zeros(() if is_summed else len(hidden), dtype=torch.float32, device=hidden.device)
         dtype = matmul_dtype(hidden)
         size = chunk_positions(len(weight), is_cpu=hidden.is_cpu, is_training=any(ctx.needs_input_grad))
         blocks = _row_blocks(weight.to(dtype) if weight.dtype == torch.float32 else weight, dtype)
@@ -116,12 +129,11 @@ class _ChunkedLoss(torch.autograd.Function):
                     logits.index_copy_(1, ids, (hidden[chunk].float() @ trained.T).to(dtype))
                 loss, grad_logits = chunk_loss(logits, chunk)
                 del logits
-                total += loss
+                (total if is_summed else total[chunk]).add_(loss)
                 if ids is not None:
                     of_trained = grad_logits.index_select(1, ids).float()
                     grad_logits.scatter_(1, ids.expand(len(rows), -1), 0.0)
-                    if grad_trained is not None:
-                        grad_trained.addmm_(of_trained.T, hidden[chunk].float())
+                    grad_rows += [of_trained] * needs_rows
                 if grad_hidden is not None:
                     grad_hidden[chunk] = _matmul_blocks(grad_logits, blocks)
                     if trained is not None:
@@ -129,13 +141,17 @@ class _ChunkedLoss(torch.autograd.Function):
                 if grad_weight is not None:
                     add_matmul(grad_weight, grad_logits.t(), rows)
                 del grad_logits  # before the next chunk needs as much memory
-        ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype), grad_trained)
+        for_rows = (torch.cat(grad_rows), hidden) if grad_rows else (None, None)
+        ctx.save_for_backward(grad_hidden, None if grad_weight is None else grad_weight.to(weight.dtype), *for_rows)
         return total
 
     @staticmethod
     def backward(ctx: Any, *grads: Tensor) -> tuple[Tensor | None, ...]:
+        grad_hidden, grad_weight, grad_rows, hidden = ctx.saved_tensors
+        scales = grads[0][..., None]
         # In place, because the gradient of the weight is large.
-        return *(None if grad is None else grad.mul_(grads[0]) for grad in ctx.saved_tensors), None, None
+        scaled = (None if grad is None else grad.mul_(scales) for grad in (grad_hidden, grad_weight))
+        return *scaled, None if grad_rows is None else (grad_rows * scales).T @ hidden.float(), None, None, None
 
 
 def _row_blocks(weight: Tensor, dtype: torch.dtype) -> Sequence[Tensor]:

@@ -132,8 +132,6 @@ def to_conversation(
         report.repair(_PARTIAL_WEIGHT, place)
     for turn in context + turns:
         _report_unread_fields(turn, place, labels, report)
-    if columns == preference_columns(record):
-        report.omit_answer("rejected in favour of another; only chosen answers are trained", place, is_loss=False)
     return Conversation(messages, tools, answers, place)
 
 

@@ -98,6 +98,7 @@ class ReadOptions:
         prompt_columns: their values are joined to give the user's message.
         answer_column: has the answers. Without `prompt_columns`, it has plain texts or whole conversations.
         keep_secrets: do not redact keys and credentials (secrets.py).
+        reads_pairs: for DPO, read only records with a chosen and a rejected answer, and keep both.
         version: see `DataSpec.reading_version`.
     """
 
@@ -106,10 +107,11 @@ class ReadOptions:
     where: tuple[Condition, ...] = ()
     keep_secrets: bool = False
     version: Literal[1, 2] = 2
+    reads_pairs: bool = False
 
     def for_run(self, manifest: Manifest) -> Self:
         """These options with the rules by which the run has begun. Others would change its answers halfway."""
-        return replace(self, version=manifest.data.reading_version)
+        return replace(self, version=manifest.data.reading_version, reads_pairs=bool(manifest.dpo_beta))
 
     @property
     def named_columns(self) -> set[str]:

@@ -1,9 +1,11 @@
-"""Rewrites a record with a chosen and a rejected answer as a prompt with the chosen answer."""
+"""Rewrites a record with a chosen and a rejected answer as a prompt with the chosen answer, or for DPO as a pair."""
 
 import re
+from dataclasses import replace
 from typing import Any
 
-from model.data.reading.messages import as_message_list, is_message_list
+from model.data.documents import Conversation, Document
+from model.data.reading.messages import as_message_list, is_message_list, to_message
 from model.data.reading.report import UnusableRecordError
 
 _PAIRS = (
@@ -13,6 +15,7 @@ _PAIRS = (
     ("response_chosen", "response_rejected"),
 )
 PREFERENCE_COLUMNS = frozenset(column for pair in _PAIRS for column in pair)
+NO_PAIR = "--dpo needs records with the columns prompt, chosen and rejected"
 _PROMPT_COLUMNS = "prompt", "instruction", "question", "query", "input", "messages", "conversations", "conversation"
 _SPEAKER = re.compile(r"(?:\A\s*|\n\n)(Human|Assistant): ?")
 
@@ -41,6 +44,26 @@ def prompt_and_chosen(record: dict[str, Any], columns: tuple[str, ...]) -> tuple
     if column is None:
         raise UnusableRecordError("the chosen answer has no prompt; add a column `prompt`")
     return as_message_list(record[column]) or column, chosen
+
+
+def as_pair(document: Document, record: Any) -> Conversation:
+    """The conversation that was read from a record, with its rejected answer. Only its last message is trained.
+
+    Raises:
+        UnusableRecordError: the record has no two answers to one prompt.
+    """
+    if isinstance(document, str) or not (columns := preference_columns(record)):
+        raise UnusableRecordError(f"it has no rejected answer; {NO_PAIR}")
+    sides = [[*map(to_message, prompt_and_chosen(record, order)[1])] for order in (columns, columns[::-1])]
+    if any([message["role"] for message in side] != ["assistant"] for side in sides):
+        raise UnusableRecordError("the two conversations must differ only in the last answer; correct the record")
+    (chosen,), (rejected,) = sides
+    last = len(document.messages) - 1
+    if chosen != document.messages[last]:
+        raise UnusableRecordError("--dpo finds the answers itself; leave out --prompt-column and --answer-column")
+    if last not in document.answers or not (rejected["content"].strip() or "tool_calls" in rejected):
+        raise UnusableRecordError("one of the two answers is empty or masked; correct the record")
+    return replace(document, answers=(last,), rejected=rejected)
 
 
 def _turns(value: Any) -> list[Any]:

@@ -28,7 +28,7 @@ from model.data.reading.labels import LABEL_KEYS, Labels, class_columns
 from model.data.reading.messages import as_message_list
 from model.data.reading.nested import examples_in
 from model.data.reading.options import ReadOptions
-from model.data.reading.preferences import PREFERENCE_COLUMNS
+from model.data.reading.preferences import NO_PAIR, PREFERENCE_COLUMNS, as_pair, preference_columns
 from model.data.reading.report import ReadReport, UnusableFileError, UnusableRecordError, quote_name
 from model.data.reading.secrets import redact
 from model.data.reading.text import REPLACED, clean, cut
@@ -78,18 +78,25 @@ def read_records(
             notes.name_unread([record])
         try:
             document = _document(record, chosen, place, reading=reading, labels=labels, report=report)
+            if reading.reads_pairs:
+                document = as_pair(document, record)
             documents = _clean(document, place, report, keep_secrets=reading.keep_secrets)
         except UnusableRecordError as error:
             report.lose_record(str(error), place)
         else:
             report.num_records += 1
+            report.num_unused_rejected += (
+                isinstance(record, dict) and not reading.reads_pairs and bool(preference_columns(record))
+            )
             report.losses.records.add()
             yield from documents
     labels.note_idle_conditions()
 
 
 def note_no_columns(name: str, report: ReadReport, *, reading: ReadOptions) -> None:
-    """Call this for a file of plain text. Raises UnusableFileError if `--where` needs a column."""
+    """Call this for a file of plain text. Raises UnusableFileError if `--where` or `--dpo` needs a column."""
+    if reading.reads_pairs:
+        raise UnusableFileError(f"it is plain text; {NO_PAIR}")
     check_filtered_columns(reading, records=[])
     if reading.answer_column:
         report.note(f"there is no column {quote_name(reading.answer_column)}, so the file is read as plain text", name)
@@ -231,7 +238,8 @@ def _clean(document: Document, place: SourcePlace, report: ReadReport, *, keep_s
     documents: Iterable[Document]
     cleaner = _Cleaner(keep_secrets=keep_secrets)
     if isinstance(document, Conversation):
-        documents = [Conversation(cleaner(document.messages), cleaner(document.tools), document.answers, place)]
+        messages, tools, rejected = map(cleaner, (document.messages, document.tools, document.rejected))
+        documents = [Conversation(messages, tools, document.answers, place, rejected)]
     elif text := cleaner(document):
         documents = cut(text)
     else:

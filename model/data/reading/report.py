@@ -96,6 +96,7 @@ class ReadReport:
         num_bytes: size of their text in UTF-8.
         done_bytes: progress in the input as it is stored, so before decompression.
         total_bytes: the final value of `done_bytes`. It is set before the first document, if it is known.
+        num_unused_rejected: records of which only the chosen answer was handed on.
         has_columns: whether a file had records, unlike plain text.
         needed_sequence_tokens: the length with which no answer that fits the model's context would have been dropped.
     """
@@ -105,6 +106,7 @@ class ReadReport:
     num_bytes: int = 0
     done_bytes: int = 0
     total_bytes: int | None = None
+    num_unused_rejected: int = 0
     has_columns: bool = False
     needed_sequence_tokens: int = 0
     losses: DataLosses = field(default_factory=DataLosses, repr=False, compare=False)

@@ -71,7 +71,8 @@ function others({ peers, training, paused, ending }, listed) {
 function about(run) {
   const size = `It has ${inWords(run.parameters)} parameters`;
   if (run.is_custom) return `Volunteers train the organiser's own model together. ${size}.`;
-  return `Volunteers train one language model together. ${size} and learns from ${DATA[run.data] ?? run.data}.`;
+  const data = run.has_dpo ? "pairs of a chosen and a rejected answer (DPO)" : (DATA[run.data] ?? run.data);
+  return `Volunteers train one language model together. ${size} and learns from ${data}.`;
 }
 
 export function drawGlance(status) {
@@ -91,11 +92,13 @@ export function drawGlance(status) {
     "num-peers-note": status.is_stale ? "not known now" : others(swarm, status.peers),
     tokens: count(swarm.tokens),
     speed: swarm.ending ? "training is over" : status.is_stale ? "at the last report" : `${speed(swarm.tokens_per_s)} more each second`,
+    accuracy: percent(swarm.heldout_accuracy ?? 0),
     left,
     "left-note": rounds,
   });
   byId("learning").dataset.verdict = finalLoss === null ? verdict : "";
   byId("run-id").title = `run ${run.id}, published by ${run.organiser}`;
+  byId("accuracy-key").hidden = swarm.heldout_accuracy === null;
   byId("progress").hidden = swarm.done_fraction === null;
   byId("progress").value = swarm.done_fraction ?? 0;
   drawBottlenecks(status.bottlenecks);

@@ -22,6 +22,12 @@ const CUSTOM = {
   "join-how": "Get the training script and the source of llm-node from the organiser. Install llm-node from that folder with pip, and run the script with this invitation link. You can stop at any time.",
   "join-memory-label": "Free memory, besides the script's",
 };
+const DPO = {
+  "chart-title": "How well it tells the answers apart",
+  "chart-about": "The model learns to prefer the chosen answer of each pair. Its DPO loss begins at 0.693. The lower, the better.",
+  "train-label": "On training pairs",
+  "heldout-label": "On unseen pairs",
+};
 // A run that memorizes its data holds nothing out.
 const MEMORIZING = {
   "heldout-label": "On a fixed sample of it",
@@ -36,6 +42,7 @@ export function drawWording({ run }) {
   const heading = run.unit.charAt(0).toUpperCase() + run.unit.slice(1);
   setTexts({
     ...(run.is_custom ? CUSTOM : LANGUAGE_MODEL),
+    ...(run.has_dpo ? DPO : {}),
     ...(run.evaluation_set === "training-set" ? MEMORIZING : {}),
     ...(run.evaluation_set === "public-text" ? PUBLIC_TEXT : {}),
     unit: run.unit,

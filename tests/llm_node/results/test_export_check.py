@@ -13,10 +13,10 @@ import torch
 from torch.nn import functional as F
 
 from llm_node.results import export_check
-from llm_node.results.evaluation import mean_loss
 from llm_node.results.export import export_model
 from llm_node.results.export_check import ExportCheck, export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
+from llm_node.results.objective_loss import mean_loss
 from llm_node.results.trained_model import TrainedModel
 from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import kept_files

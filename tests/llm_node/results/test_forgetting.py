@@ -15,11 +15,12 @@ from llm_node.cli.whole_run.run_result import result_lines
 from llm_node.cli.whole_run.train import LocalRun
 from llm_node.results import forgetting
 from llm_node.results.asking import ask
-from llm_node.results.evaluation import mean_loss, starting_model
+from llm_node.results.evaluation import starting_model
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.final_answers import final_answers
 from llm_node.results.forgetting import GENERAL_QUESTIONS, GeneralQuiz, ask_general_questions
+from llm_node.results.objective_loss import mean_loss
 from llm_node.results.trained_model import TrainedModel, load_trained
 from model.data.questions import HeldoutQuestion
 from node.storage.home import Home

@@ -8,7 +8,8 @@ import pytest
 
 from bootstrap.creation.data_defaults import length_with_margin
 from bootstrap.creation.new_run import make_run
-from llm_node.results.evaluation import heldout_tokens, mean_loss, text_batches
+from llm_node.results.evaluation import heldout_tokens, text_batches
+from llm_node.results.objective_loss import mean_loss
 from llm_node.results.trained_model import TrainedModel
 from model.data.local_data import LocalData, read_local_data
 from model.data.reading.options import DEFAULT_READING

@@ -4,7 +4,8 @@ import pytest
 import torch
 from torch.nn import functional as F
 
-from model.architectures.layers.loss import head_loss
+from model.architectures.layers.loss import HeadInput, head_loss
+from model.architectures.layers.token_rows import TokenRows
 from tests.model.shapes import random_tokens, small_config, small_model
 
 
@@ -54,3 +55,19 @@ def test_the_loss_in_bfloat16_is_close_to_that_in_fp32(weights: torch.dtype) -> 
     assert rough.dtype == torch.float32
     assert float(rough.detach()) == pytest.approx(float(exact.detach()), abs=0.02)
     assert all(p.grad is not None and bool(torch.isfinite(p.grad).all()) for p in model.parameters())
+
+
+def test_each_position_can_have_its_own_weight_in_the_loss() -> None:
+    """With a cap, trained rows of the head, padding, and more positions than one chunk has."""
+    torch.manual_seed(0)
+    hidden = torch.randn(300, 8, requires_grad=True)
+    weight = torch.randn(50, 8)
+    targets = torch.randint(-1, 50, (300,))
+    scales = torch.randn(300)
+    rows = TokenRows(weight, [3, 7])
+    logits = 5 * torch.tanh(hidden @ weight.index_copy(0, *rows.added_to(weight)).T / 5)
+    expected = torch.nn.functional.cross_entropy(logits, targets, ignore_index=-1, reduction="none")
+    losses = HeadInput(hidden, weight, 5.0, rows).cross_entropies(targets)
+    torch.testing.assert_close(losses, expected)
+    ours, plain = (torch.autograd.grad(found @ scales, [hidden, rows.delta]) for found in (losses, expected))
+    torch.testing.assert_close(ours, plain)

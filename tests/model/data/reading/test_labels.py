@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from model.data.reading.report import ReadReport
+from model.data.reading.sources import Source, read_source
 from protocol.errors import DataError, UserError
 from tests.model.data.reading.files import jsonl, read, turns, written
 
@@ -107,9 +109,10 @@ def test_only_the_chosen_answer_is_trained(tmp_path: Path, record: dict[str, Any
 
     written(tmp_path / "a.jsonl", jsonl(record))
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist([record]), tmp_path / "b.parquet")
-    conversations, report = read(tmp_path)
+    conversations, _ = read(tmp_path)
     assert list(map(turns, conversations)) == [SHORT, SHORT]
-    assert "left out 2 answers (first: a.jsonl line 1): rejected" in report
+    report = ReadReport()
+    assert len([*read_source(Source(str(tmp_path)), report)]) == report.num_unused_rejected == 2
 
 
 def test_the_class_of_a_plain_text_does_not_exclude_it(tmp_path: Path) -> None:

@@ -24,7 +24,11 @@ pytestmark = pytest.mark.slow
         ("ignored.txt", "text" * 1000, "listed in an ignore file"),
         ("b.pdf", pdf("Cover", "", "", ""), "75 % of its PDF pages"),
         ("b.jsonl", jsonl(*pairs(10, "Other")) + "broken\n", ""),
-        ("b.jsonl", jsonl(*({"prompt": f"Is {n} odd?", "chosen": "Yes", "rejected": "No"} for n in range(40))), ""),
+        (
+            "b.jsonl",
+            jsonl(*({"prompt": f"Is {n} odd?", "chosen": "Yes", "rejected": "No"} for n in range(40))),
+            "are unused",
+        ),
         ("b.png", "\0" * 9000, ""),
         ("yarn.lock", "a" * 9000, ""),
     ],
