@@ -129,6 +129,7 @@ def test_the_commands_that_are_offered_for_a_large_model_pass_the_check(
     (model / "model.safetensors").unlink()
     config = json.loads((model / "config.json").read_text()) | {
         "num_hidden_layers": 16,
+        "layer_types": ["full_attention"] * 16,
         "hidden_size": 1024,
         "intermediate_size": 4096,
     }
