@@ -32,6 +32,7 @@ from model.formats.pretrained_tensors import Downloader, PretrainedTensors, Sour
 from model.formats.weights import Buffer, decode_tensors
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import on_meta_device
+from model.training.weight_files import note_finite
 from node.units import size
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
@@ -146,6 +147,7 @@ class BaseWeights:
             chunks = conversion.chunks(file)
             blob = self._store.put_chunks(chunks if any(remote_bytes) else self._count_progress(chunks, "Converting"))
             self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
+            note_finite(blob)
             self._blobs[number] = blob
             differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
             is_frozen = self._is_frozen if differs else None
@@ -159,9 +161,14 @@ class BaseWeights:
         return dtype
 
     def _check_cached(self, files: list[SourceFile]) -> None:
-        for file in files:
+        """The Hub's hash of a file cannot be divided among threads, so each file gets one."""
+
+        def check(file: SourceFile) -> None:
             if not self._has_stopped.is_set():
                 check_cached([Path(file.place)])
+
+        with ThreadPoolExecutor(os.process_cpu_count()) as threads:
+            list(threads.map(check, files))
 
     def _check_disk(self, needed_bytes: int) -> None:
         disk = shutil.disk_usage(self._store.root)

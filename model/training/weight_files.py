@@ -127,6 +127,11 @@ _finite_files: set[BlobId] = set()
 """A bootstrap node loads the model for every checkpoint, and reading 100 GB takes minutes."""
 
 
+def note_finite(file: BlobId) -> None:
+    """Spare this process a second scan of a file that it has just converted. `Conversion.chunks` has checked its weights."""
+    _finite_files.add(file)
+
+
 def _check_finite(file: BlobId, tensors: Mapping[str, Tensor]) -> None:
     if file in _finite_files:
         return

@@ -42,7 +42,7 @@ async def check_blobs(store: BlobStore, blobs: Iterable[str]) -> None:
     for blob in map(BlobId, blobs):
         with contextlib.suppress(UserError):
             leaves = store.check(blob)
-            while await asyncio.to_thread(next, leaves, False):  # leaf by leaf, so that this can be cancelled
+            while await asyncio.to_thread(next, leaves, False):  # in parts, so that this can be cancelled
                 pass
 
 

@@ -14,12 +14,13 @@ A `BlobStore` is one folder with the files `<id>` (a complete blob), `<id>.leave
 peers. All methods wait for the disk, so asynchronous callers run them in threads.
 Each write must fit into the run's budget (budget.py).
 
-Hashing a base model takes minutes, and several processes use the same files. So `<id>.checked` notes that a large file
-was found intact. `check` believes this for CHECK_VALID_S, unless the file has changed.
+Large blobs are hashed on all cores. That still takes long for a base model, and several processes use the same files.
+So `<id>.checked` notes that a large file was found intact. `check` believes this for CHECK_VALID_S, unless the file has changed.
 """
 
 import asyncio
 import hashlib
+import itertools
 import mmap
 import os
 import re
@@ -29,6 +30,7 @@ import threading
 import time
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -49,6 +51,11 @@ HASH_BYTES = 32
 CHECK_VALID_S = 3600.0
 """A check expires, because a failing disk changes a file without changing its `_file_stamp`."""
 
+_NUM_THREADS = min(os.process_cpu_count() or 1, 16)
+"""Together they hash faster than a disk reads."""
+_SERIAL_BYTES = 4 << 20
+"""Starting threads for a smaller blob would take longer than it saves."""
+_LEAVES_PER_CHECK = 8 * _NUM_THREADS
 _LEAF_PREFIX = b"\x00"
 _BLOB_ID = re.compile(r"[0-9a-f]{64}")
 
@@ -76,6 +83,25 @@ def leaf_hash(data: bytes | bytearray | memoryview) -> bytes:
     return digest.digest()
 
 
+def _hash_and_size(leaf: bytearray) -> tuple[bytes, int]:
+    return leaf_hash(leaf), len(leaf)
+
+
+def _cut_into_leaves(chunks: Iterable[bytes | bytearray | memoryview]) -> Iterator[bytearray]:
+    """The leaves are copies, because the source may reuse or release a chunk before a thread has hashed it."""
+    leaf = bytearray()
+    for chunk in chunks:
+        rest = memoryview(chunk).cast("B") if len(chunk) else memoryview(b"")
+        while rest:
+            if len(leaf) == LEAF_BYTES:
+                yield leaf
+                leaf = bytearray()
+            part = rest[: LEAF_BYTES - len(leaf)]
+            leaf += part
+            rest = rest[len(part) :]
+    yield leaf
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LeafList:
     """The size and the leaf hashes of a blob.
@@ -93,20 +119,17 @@ class LeafList:
 
     @classmethod
     def of_leaves(cls, chunks: Iterable[bytes | bytearray | memoryview]) -> Self:
-        """Hash a blob that comes in chunks of any size. They are not copied."""
+        """Hash a blob that comes in chunks of any size. Other threads hash its leaves while the next chunks are made."""
         hashes = bytearray()
         size_bytes = 0
-        leaf = hashlib.sha256(_LEAF_PREFIX)
-        for chunk in chunks:
-            rest = memoryview(chunk).cast("B") if len(chunk) else memoryview(b"")
-            while part := rest[: LEAF_BYTES - size_bytes % LEAF_BYTES]:
-                leaf.update(part)
-                rest = rest[len(part) :]
-                if (size_bytes := size_bytes + len(part)) % LEAF_BYTES == 0:
-                    hashes += leaf.digest()
-                    leaf = hashlib.sha256(_LEAF_PREFIX)
-        if size_bytes % LEAF_BYTES or not size_bytes:
-            hashes += leaf.digest()
+        leaves = _cut_into_leaves(chunks)
+        for leaf in leaves:
+            hashes += leaf_hash(leaf)
+            if (size_bytes := size_bytes + len(leaf)) >= _SERIAL_BYTES:
+                with ThreadPoolExecutor(_NUM_THREADS) as threads:
+                    for digest, num_bytes in threads.map(_hash_and_size, leaves, buffersize=_NUM_THREADS):
+                        hashes += digest
+                        size_bytes += num_bytes
         return cls(size_bytes=size_bytes, hashes=bytes(hashes))
 
     @classmethod
@@ -357,15 +380,25 @@ class BlobStore:
             return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) if leaves.size_bytes else b"")
 
     def check(self, blob: BlobId) -> Iterator[bool]:
-        """Check a blob unless that was done recently, and yield True after each leaf. Raises like `read`."""
+        """Check a blob unless that was done recently, and yield True after each group of leaves. Raises like `read`."""
         stamp = _file_stamp(self.path(blob))
         leaves = self.leaves(blob)
         if not self._is_noted_intact(blob, stamp):
-            for index in range(leaves.num_leaves):
-                self.read_leaf(blob, leaves, index)
+            for indices in itertools.batched(range(leaves.num_leaves), _LEAVES_PER_CHECK, strict=False):
+                self._check_leaves(blob, leaves, indices)
                 yield True
             self._note_intact(leaves, stamp)
         self._intact[blob] = stamp
+
+    def _check_leaves(self, blob: BlobId, leaves: LeafList, indices: Iterable[int]) -> None:
+        with self._reading(blob) as file, ThreadPoolExecutor(_NUM_THREADS) as threads:
+
+            def matches(index: int) -> bool:
+                return leaves.matches(index, os.pread(file.fileno(), leaves.leaf_bytes(index), index * LEAF_BYTES))
+
+            is_intact = all((threads.map if leaves.size_bytes > _SERIAL_BYTES else map)(matches, indices))
+        if not is_intact:
+            raise self._damaged(blob)
 
     def checked_path(self, blob: BlobId) -> Path:
         """Like `path`, but the blob is checked if that has not been done since its file last changed. Raises like `read`."""

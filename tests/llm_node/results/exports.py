@@ -15,8 +15,9 @@ from llm_node.results.trained_model import TrainedModel, load_trained
 from model.formats.checkpoint import save_checkpoint
 from model.training.flat_parameters import FlatParameters
 from model.training.initial_model import initial_model
-from node.storage.home import Home, keep_manifest
+from node.storage.home import Home, blobs_of, keep_manifest
 from protocol.blobs.store import BlobStore
+from protocol.run.manifest import Manifest
 from protocol.run.signed_manifest import SignedManifest
 from tests.bootstrap.creation.requests import request
 from tests.node.runs import write_corpus
@@ -36,7 +37,12 @@ def started(folder: Path, *, model: str, rank: int | None = 0, noise: float = 0.
     manifest = make_run(run_request, store, private=home.organiser_folder(), home=home)
     shutil.copytree(store.root, home.run(manifest.run_id) / "blobs", dirs_exist_ok=True)
     keep_manifest(home.run(manifest.run_id), SignedManifest.sign(manifest, ORGANISER))
-    weights = FlatParameters(initial_model(manifest, None, store)).theta
+    return started_in(home, manifest, noise=noise)
+
+
+def started_in(home: Home, manifest: Manifest, *, noise: float = 0.0) -> TrainedModel:
+    """Like `started`, for a run that is in the home."""
+    weights = FlatParameters(initial_model(manifest, None, blobs_of(home.run(manifest.run_id)))).theta
     weights = weights + noise * torch.randn(weights.shape, generator=torch.Generator().manual_seed(0))
     meta = {"round": 1, "tokens": 0, "losses": {}, "num_rollbacks": 0, "ledger": "{}", "end": "{}"}
     save_checkpoint(home.run(manifest.run_id) / "checkpoints", {"ema": weights}, meta, generation=1)

@@ -1,8 +1,10 @@
 """Blob ids, and the store that keeps blobs on disk."""
 
 import hashlib
+import io
 import os
 import random
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
@@ -238,6 +240,31 @@ def test_a_blob_can_be_written_in_chunks_and_read_without_a_copy(tmp_path: Path,
         store.mapped(blob)
 
 
+@pytest.mark.parametrize("size_bytes", [4 * LEAF_BYTES, 9 * LEAF_BYTES, 9 * LEAF_BYTES + 1])
+def test_threads_give_the_same_hashes_even_if_the_source_reuses_its_buffer(size_bytes: int) -> None:
+    data = some_bytes(size_bytes)
+    buffer = bytearray(3 * LEAF_BYTES // 2)
+
+    def chunks() -> Iterator[memoryview]:
+        file = io.BytesIO(data)
+        while num_bytes := file.readinto(buffer):
+            yield memoryview(buffer)[:num_bytes]
+
+    expected = b"".join(sha(b"\0" + data[start : start + LEAF_BYTES]) for start in range(0, size_bytes, LEAF_BYTES))
+    assert LeafList.of_leaves(chunks()) == LeafList(size_bytes=size_bytes, hashes=expected)
+
+
+@pytest.mark.expects_warning("was damaged")
+def test_threads_find_damage_in_the_last_leaves_of_a_large_blob(store: BlobStore) -> None:
+    data = some_bytes(7 * LEAF_BYTES + 1)
+    blob = store.put(data)
+    assert BlobStore(store.root).checked_path(blob) == store.path(blob)
+    store.path(blob).write_bytes(data[: 6 * LEAF_BYTES] + bytes(LEAF_BYTES + 1))
+    with pytest.raises(BlobDamagedError, match="is damaged"):
+        BlobStore(store.root).checked_path(blob)
+    assert store.partial_path(blob).exists()
+
+
 def test_storing_a_blob_again_keeps_its_hard_links(tmp_path: Path) -> None:
     store = BlobStore(tmp_path / "prepared")
     BlobStore(tmp_path / "run").take_from(store, store.put(b"weights"))
@@ -254,7 +281,7 @@ def test_the_nodes_of_one_machine_hash_a_large_file_once(
         BlobStore(tmp_path / name).take_from(store, blob)
         store = BlobStore(tmp_path / name)
         store.checked_path(blob)
-    assert (whole.call_count, counted.call_count) == (1, 0)
+    assert (whole.call_count, counted.call_count) == (1, 2), "each of the two leaves once"
     store.remove(blob)
     assert not [*store.root.iterdir()]
 

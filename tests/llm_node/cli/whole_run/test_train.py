@@ -11,6 +11,7 @@ from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
+import torch
 
 from bootstrap.controls import Controls
 from bootstrap.creation.new_run import make_run, planned_run
@@ -18,7 +19,9 @@ from bootstrap.restarting import run_opening
 from llm_node.cli.commands.controls import controls_of
 from llm_node.cli.whole_run import memory_advice, train
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
+from llm_node.results.export import export_model
 from llm_node.results.export_folder import write_folder
+from llm_node.results.export_options import ExportOptions
 from model.training.initial_model import initial_model, mapped_initial_model
 from node.computing import device_choice
 from node.events import EventLog, LogToEvents
@@ -32,6 +35,7 @@ from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.run_facts import RunFacts
 from tests.bootstrap.creation.requests import request
+from tests.llm_node.results.exports import started_in
 from tests.model.architectures.wrapped.families import publish as publish_model
 from tests.node.data.hashing import counting_hashed_bytes
 from tests.node.peer.samples import summary
@@ -94,7 +98,7 @@ def test_a_signal_interrupts_the_export(tmp_path: Path, monkeypatch: pytest.Monk
         train_in(tmp_path)
 
 
-def test_the_base_is_hashed_once_from_its_conversion_to_the_export(
+def test_the_base_is_hashed_and_scanned_once_from_its_conversion_to_the_export(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = publish_model(tmp_path / "source", "qwen2", intermediate_size=16_384)  # small files get no note of a check
@@ -102,6 +106,8 @@ def test_the_base_is_hashed_once_from_its_conversion_to_the_export(
     organiser = Identity.load_or_create(home.identity).peer_id
     settings = {"inner.lora_rank": 2, "inner.sequence_tokens": 32}
     wanted = request(write_corpus(tmp_path / "corpus"), model=str(source), organiser=organiser, overrides=settings)
+    monkeypatch.setattr("model.training.weight_files._finite_files", set())
+    monkeypatch.setattr(torch, "aminmax", scans := Mock(wraps=torch.aminmax))
     with counting_hashed_bytes() as sizes:
         manifest = make_run(wanted, BlobStore(home.prepared), private=home.organiser_folder())
         monkeypatch.setattr(train, "prepare_run", Mock(return_value=(manifest, [], [])))
@@ -111,7 +117,10 @@ def test_the_base_is_hashed_once_from_its_conversion_to_the_export(
         folder = home.run(manifest.run_id)
         initial_model(manifest, None, blobs_of(peer_folder(folder)))
         mapped_initial_model(manifest, blobs_of(folder))
+        export_model(started_in(home, manifest), tmp_path / "export", ExportOptions())
     assert 1 <= sum(sizes) / manifest.initial_state.stored_bytes < 1.5
+    scanned_bytes = sum(call.args[0].nbytes for call in scans.call_args_list)
+    assert scanned_bytes / manifest.initial_state.stored_bytes == pytest.approx(1, abs=0.01)
 
 
 def test_revoking_the_printed_link_does_not_exclude_the_own_peer(tmp_path: Path, mocked_nodes: AsyncMock) -> None:
