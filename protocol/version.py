@@ -9,7 +9,7 @@ from typing import Final
 
 VERSION = "0.2.0"
 """The version of llm-node. It must equal the one in pyproject.toml."""
-STORED_FORMAT: Final = 27
+STORED_FORMAT: Final = 28
 """The format of manifests, checkpoints and all other files in a home. A run keeps the number in its manifest for ever."""
 OLDEST_STORED_FORMAT: Final = 22
 """From this format on, all runs can be opened (node/storage/migrations.py). This number never rises."""

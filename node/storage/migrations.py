@@ -77,7 +77,8 @@ def migrate_home(root: Path) -> None:
         if found == STORED_FORMAT or any(map(_may_need_old_files, folders)):
             return
         if not (key.exists() and is_identity_held(key)):  # `train` may be preparing a run's private files
-            _remove_parts_of_removed_runs(root)
+            if found < 27:
+                _remove_parts_of_removed_runs(root)
             _note_format(root / HomeFile.FORMAT)
 
 
@@ -362,5 +363,14 @@ def _remove_parts_of_removed_runs(root: Path) -> None:
             discard_private_files(root, [*(root / HomeFile.ORGANISER).glob(kind)])
 
 
-_STEPS: Mapping[int, Callable[[Path, Manifest], None]] = {26: _to_26, 27: _to_27}
+# ---- format 28: a published run has its private files
+
+
+def _to_28(folder: Path, manifest: Manifest) -> None:
+    """In format 27, they stayed in the organiser's folder until their first use."""
+    with contextlib.suppress(UserError):  # the key is damaged; `open_run` takes the files once it is restored
+        _take_private_files(folder.parents[1], manifest)
+
+
+_STEPS: Mapping[int, Callable[[Path, Manifest], None]] = {26: _to_26, 27: _to_27, 28: _to_28}
 """Each step brings a run's folder to the format with its number."""

@@ -123,6 +123,25 @@ def test_a_home_is_not_migrated_while_an_older_node_runs_in_it(tmp_path: Path) -
     assert meaning(root) == before
 
 
+def test_a_run_gets_the_private_files_that_format_27_had_not_moved_yet(tmp_path: Path) -> None:
+    private = folder_of(tmp_path, "organiser-wrapped", unpack(27, tmp_path)) / RunFile.PRIVATE
+    root = tmp_path / "organiser"
+    before = contents(private)
+    for name in before:
+        (private / name).rename(root / HomeFile.ORGANISER / name)
+    private.rmdir()
+    Home.at(root)
+    assert contents(private) == before != {}
+    assert before.keys().isdisjoint(contents(root / HomeFile.ORGANISER))
+
+
+def test_a_run_of_format_27_opens_without_the_key(tmp_path: Path) -> None:
+    run = folder_of(tmp_path, "organiser-finished", unpack(27, tmp_path))
+    for path in (tmp_path / "organiser").glob(f"{HomeFile.IDENTITY}*"):
+        path.write_bytes(b"damaged")
+    assert load_run(Home.at(tmp_path / "organiser"), "finished")[1] == run
+
+
 def test_a_peer_that_joins_an_older_run_stores_todays_format(tmp_path: Path) -> None:
     expected = unpack(OLDEST_STORED_FORMAT, tmp_path)
     signed = kept_manifest(folder_of(tmp_path, "organiser-wrapped", expected))

@@ -39,7 +39,7 @@ def is_within(old: Any, new: Any) -> bool:
 
 
 def test_no_format_lands_without_its_homes() -> None:
-    assert {OLDEST_STORED_FORMAT, 26, STORED_FORMAT} <= set(FORMATS), "run `python -m tests.stored.writing`"
+    assert {OLDEST_STORED_FORMAT, *range(26, STORED_FORMAT + 1)} <= set(FORMATS), "run `python -m tests.stored.writing`"
 
 
 @each_format
