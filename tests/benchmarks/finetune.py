@@ -19,6 +19,8 @@ Each row of COMPARISONS has `ours` and `rival`, with these means over `seeds` ru
     friend                 1.6 epochs of bank77, `alone` and as a `pair` with 20 Mbit/s and 40 ms, which needs root; each peer
                            has one core, and the base in its cache; the fields are those of the benchmark `clock`
     keep_MODEL_TASK        a `plain` run, and one `keeping` skills, on the first examples of a task (finetune_runs/keeping.py)
+    dpo_step               the DPO loss of `ours` and the `rival`, trl, on a fixed batch, and the gradient's relative error
+    dpo, dpo_friend        one epoch of DPO beside trl, and with a friend (finetune_runs/preferences.py)
     tutorial               the fractions of new questions about its name, and of ten general questions, that it answers correctly
 
 These rows are not timed, so they run side by side, with one thread each:
@@ -36,7 +38,7 @@ from functools import cache, partial
 from pathlib import Path
 
 from tests import ROOT
-from tests.benchmarks.finetune_runs import sweeps
+from tests.benchmarks.finetune_runs import preferences, sweeps
 from tests.benchmarks.finetune_runs.contenders import FineTune, ours, rival, tutorial
 from tests.benchmarks.finetune_runs.friend import with_friend
 from tests.benchmarks.finetune_runs.keeping import with_and_without
@@ -61,6 +63,7 @@ KEEPING = {
     for name, model in {"135m": SMALL, "older_135m": "HuggingFaceTB/SmolLM-135M-Instruct"}.items()
     for task in ("bank6", "extract")
 }
+DPO = {"dpo_step": preferences.one_step, "dpo": preferences.beside_trl, "dpo_friend": preferences.with_a_friend}
 SEARCHES = {f"rates_{name}": run for name, run in COMPARISONS.items() if not run.has_little_memory}
 SWEEPS: dict[str, Callable[[Path], Figures]] = {
     "long_run": partial(sweeps.rates, FineTune(SMALL, "bank77", epochs=2), batch_size=1),
@@ -112,7 +115,7 @@ def _means(runs: Sequence[Figures]) -> Figures:
 
 def main() -> None:
     parser = arguments_for(__doc__)
-    usual = [*COMPARISONS, *KEEPING, "friend", "tutorial", *SWEEPS]
+    usual = [*COMPARISONS, *KEEPING, *DPO, "friend", "tutorial", *SWEEPS]
     parser.add_argument(
         "--data", type=Path, default=ROOT / "build" / "tasks", help="a folder with one folder for each task"
     )
@@ -128,6 +131,7 @@ def main() -> None:
         **{name: partial(search_rates, name, tasks, results) for name in SEARCHES},
         **{name: partial(compare, name, tasks, results, num_seeds=arguments.repeats) for name in COMPARISONS},
         **{name: partial(with_and_without, run, tasks) for name, run in KEEPING.items()},
+        **{name: partial(row, FineTune(SMALL, "polite", epochs=1), tasks) for name, row in DPO.items()},
         "friend": partial(with_friend, FineTune(SMALL, "bank77", epochs=1.6), tasks, num_seeds=arguments.repeats),
         "tutorial": partial(tutorial, SMALL),
     }

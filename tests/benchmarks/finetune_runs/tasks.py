@@ -8,6 +8,8 @@ Each task is a folder with train.jsonl and test.jsonl. The labels are those of t
                           the cleaned E2E data (Novikova et al. 2017; Dušek, Howcroft and Rieser 2019)
     slots                 a command for a voice assistant, and its intent and slots as JSON
                           the Snips benchmark (Coucke et al. 2018; CC0)
+    polite                an instruction with a chosen and a rejected answer, of which the chosen one is more polite
+                          "Build a Large Language Model (From Scratch)" (Raschka 2024; Apache 2.0); model-labelled by Llama 3.1
 """
 
 import csv
@@ -17,7 +19,7 @@ import re
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 Example = tuple[str, str]
@@ -27,6 +29,8 @@ Reader = Callable[[str], str]
 BANKING = "https://github.com/PolyAI-LDN/task-specific-datasets", "57ec275d8078af65b7731c2a98be812d844a6d6b"
 RESTAURANTS = "https://github.com/tuetschek/e2e-cleaning", "164acdf986146d76f18893b3de9488725deda4c2"
 COMMANDS = "https://github.com/sonos/nlu-benchmark", "b86ac7f1577868c42158d0dec77db50956046696"
+BOOK = "https://github.com/rasbt/LLMs-from-scratch", "99af403b9f64dd0f820173402f5a56af41263536"
+_MAX_PAIR_CHARS = 200
 _INTENTS = "AddToPlaylist", "BookRestaurant", "GetWeather", "RateBook"
 
 
@@ -75,10 +79,31 @@ def slots(read: Reader) -> Splits:
     return {"train": examples("train_{}_full.json", 50), "test": examples("validate_{}.json", 40)}
 
 
+def polite(read: Reader) -> dict[str, list[dict[str, str]]]:
+    """Short pairs with different prompts and two different answers."""
+    rows = json.loads(read("ch07/04_preference-tuning-with-dpo/instruction-data-with-preference.json"))
+    by_prompt = {f"{row['instruction']}\n\n{row['input']}".strip(): row for row in rows}
+    pairs = [
+        {"prompt": prompt, "chosen": row["chosen"].strip(), "rejected": row["rejected"].strip()}
+        for prompt, row in by_prompt.items()
+    ]
+    pairs = [
+        one for one in pairs if one["chosen"] != one["rejected"] and sum(map(len, one.values())) <= _MAX_PAIR_CHARS
+    ]
+    drawn = random.Random(0).sample(pairs, 320)
+    return {"train": drawn[:160], "test": drawn[160:]}
+
+
 def _fetch(repository: str, source: tuple[str, str]) -> Reader:
     """A function that reads the files of one commit."""
     subprocess.check_call(["git", "-C", repository, "fetch", "--quiet", "--depth=1", *source])
     return lambda path: subprocess.check_output(["git", "-C", repository, "show", f"{source[1]}:{path}"], text=True)
+
+
+def _write(task: Path, splits: Mapping[str, Sequence[object]]) -> None:
+    task.mkdir(parents=True)
+    for split, records in splits.items():
+        (task / f"{split}.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
 
 
 def main(folder: Path) -> None:
@@ -92,13 +117,15 @@ def main(folder: Path) -> None:
             "extract": extract(_fetch(repository, RESTAURANTS)),
             "slots": slots(_fetch(repository, COMMANDS)),
         }
+        pairs = polite(_fetch(repository, BOOK))
+    _write(folder / "polite", pairs)
     for name, splits in tasks.items():
-        (folder / name).mkdir(parents=True)
+        records = {}
         for split, examples in splits.items():
             random.Random(0).shuffle(examples)
             turns = ([{"role": "user", "content": q}, {"role": "assistant", "content": a}] for q, a in examples)
-            lines = (json.dumps({"messages": messages}) + "\n" for messages in turns)
-            (folder / name / f"{split}.jsonl").write_text("".join(lines))
+            records[split] = [{"messages": messages} for messages in turns]
+        _write(folder / name, records)
 
 
 if __name__ == "__main__":
