@@ -89,6 +89,7 @@ class TrainingPhase:
         if not same_history(session.run.facts.control, session.announcement):
             session.announcement.num_rollbacks = num_rollbacks
             session.progress.forget_losses()
+            session.progress.round = session.run.facts.control.reached_round  # until the weights are loaded
             report_divergence(
                 LossHistory(), manifest=session.manifest, progress=session.progress, events=session.events
             )

@@ -68,6 +68,9 @@ async def _roll_back_twice(swarm: VirtualSwarm, name: str) -> dict[str, Shown]:
     target = next(checkpoint.approved for checkpoint in kept(swarm) if checkpoint.approved.round >= 2)
     swarm.controls().roll_back(target.round)
     rolled_back = await when(lambda shown: shown.curve.num_rollbacks)
+    announcement = swarm.peers[name].session.announcement
+    await eventually(lambda: announcement.num_rollbacks, poll_s=0.01)
+    assert announcement.progress.round == target.round, "a peer that loads the checkpoint reports no discarded round"
     continued = await when(lambda shown: shown.swarm.heldout_loss and shown.samples)
     trained_again = await when(lambda shown: (shown.swarm.heldout_round or 0) >= 8)
     swarm.controls().roll_back_to_start()
