@@ -41,6 +41,13 @@ function placed(points) {
 // The values of one line. uPlot connects its values across `undefined`, and leaves a gap at `null`. No line crosses a rollback.
 function line(points, field, isDiscarded, rollbacks) {
   const values = points.map((point) => (point.is_discarded === isDiscarded ? (point[field] ?? undefined) : undefined));
+  let previous = null;
+  for (const [i, point] of points.entries()) {
+    if (!isDiscarded || !Number.isFinite(point[field])) continue;
+    // A discarded line begins at the last kept value.
+    if (point.is_discarded && previous !== null) values[previous] = points[previous][field];
+    previous = i;
+  }
   for (const { at_s: atS } of rollbacks) {
     const before = values.findLastIndex((value, i) => value !== undefined && points[i].at_s < atS);
     const after = values.findIndex((value, i) => value !== undefined && points[i].at_s >= atS);
@@ -126,10 +133,10 @@ function options() {
     ],
     series: [
       {},
-      { stroke: colour("--accent"), fill: colour("--band"), fillTo: ({ scales }) => scales.y.min, width: 2, points: { show: false } },
-      { stroke: colour("--second"), width: 2, points: dots("--second") },
       { stroke: colour("--discarded"), width: 1, points: { show: false } },
       { stroke: colour("--discarded"), width: 2, points: dots("--discarded") },
+      { stroke: colour("--accent"), fill: colour("--band"), fillTo: ({ scales }) => scales.y.min, width: 2, points: { show: false } },
+      { stroke: colour("--second"), width: 2, points: dots("--second") },
     ],
     hooks: { draw: [drawMarks], setCursor: [drawLegend] },
   };
@@ -161,7 +168,7 @@ export function drawChart(newStatus) {
   marks = curve.marks.map((mark) => ({ ...mark, index: Math.max(0, points.findLastIndex((point) => isBefore(point, mark))) }));
   marks.push(...amendmentMarks(points));
   const lines = (isDiscarded) => ["train_loss", "heldout_loss"].map((field) => line(points, field, isDiscarded, rollbacks));
-  const data = [points.map((point) => point.x), ...lines(false), ...lines(true)];
+  const data = [points.map((point) => point.x), ...lines(true), ...lines(false)];
   byId("discarded-key").hidden = !curve.points.some((point) => point.is_discarded);
   if (plot === null) plot = new uPlot(options(), data, element);
   else plot.setData(data);
