@@ -210,9 +210,11 @@ class PartnerPool:
         try:
             if not work.num_partners:
                 return
+            if gaps and update.fill_payload is not None:
+                await asyncio.to_thread(update.fill_payload)
             payloads = _Payloads(
                 update,
-                await _digest(update.payload),
+                await _digest(update.payload if gaps else update.payload[:0]),  # without candidates, nothing is offered
                 max_coarser=num_attempts,
                 coarser_ratio=self._config.coarser_payload_ratio,
             )

@@ -178,7 +178,7 @@ VERSIONS double llm_node_pack(float *theta, float *base, float *distance, uint8_
         float drifted = fminf(*far + drift * motion, peak);
         float grown = *far > 0.0f ? fmaxf(fmaxf(*far, drifted), motion) : FIRST_DISTANCE * motion;
         *far = fminf(fmaxf(grown, MIN_DISTANCE * peak), MAX_DISTANCE * fmaxf(peak, SMALL_WEIGHT));
-        encode(now, peak, *far * STEP_PER_DISTANCE, weights, encoded_block(payload, begin / BLOCK, num_blocks));
+        if (payload) encode(now, peak, *far * STEP_PER_DISTANCE, weights, encoded_block(payload, begin / BLOCK, num_blocks));
         memcpy(base + begin, now, (size_t)count * sizeof *now);
         sum += squares;
     }

@@ -47,7 +47,7 @@ class PayloadPair(NamedTuple):
     theirs: Tensor
 
 
-def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drift: float) -> float:
+def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor | None, *, drift: float) -> float:
     """Copy θ to `base`, and encode it into `payload` for partners at the expected distance.
 
     Let d be the distance that the block has moved since the last round (root mean square). At first, the next partner is
@@ -56,7 +56,7 @@ def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drif
 
     Args:
         theta: θ; all values must be finite.
-        payload: uint8 [lattice.payload_bytes(N)], overwritten.
+        payload: uint8 [lattice.payload_bytes(N)], overwritten; None to encode nothing.
         drift: 1 after a round without a partner, else 0.
 
     Returns:
@@ -75,7 +75,8 @@ def pack(theta: Tensor, base: Tensor, distance: Tensor, payload: Tensor, *, drif
         distance > 0.0, torch.maximum(torch.maximum(distance, drifted), motion), _FIRST_DISTANCE * motion
     )
     distance.copy_(grown.clamp(_MIN_DISTANCE * peaks, _MAX_DISTANCE * peaks.clamp(min=_SMALL_WEIGHT)))
-    payload.copy_(lattice.encode(theta, distance))
+    if payload is not None:
+        payload.copy_(lattice.encode(theta, distance))
     base.copy_(theta)
     return math.sqrt(float(squares_moved.double().sum()))
 
@@ -158,9 +159,9 @@ def _library() -> ctypes.CDLL | None:
     return library
 
 
-def _pointers(*tensors: Tensor) -> list[int]:
-    assert all(tensor.device.type == "cpu" and tensor.is_contiguous() for tensor in tensors)
-    return [tensor.data_ptr() for tensor in tensors]
+def _pointers(*tensors: Tensor | None) -> list[int | None]:
+    assert all(tensor is None or (tensor.is_cpu and tensor.is_contiguous()) for tensor in tensors)
+    return [None if tensor is None else tensor.data_ptr() for tensor in tensors]
 
 
 def _in_chunks(numel: int, work: Callable[[int, int, int], float]) -> list[float]:

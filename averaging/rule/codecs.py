@@ -43,8 +43,14 @@ class WeightCodec(ABC):
 
     def pack(self, theta: Tensor, base: Tensor) -> tuple[Tensor, float]:
         """Copy θ to `base`. Returns its payload, and its distance (L2 norm) to the old `base`."""
+        motion = self.update_base(theta, base)
+        return self.encode(base), motion
+
+    def update_base(self, theta: Tensor, base: Tensor) -> float:
+        """Like `pack`, without the payload. `encode(base)` gives the same one later."""
         motion = float(torch.dist(theta, base))
-        return self.encode(base.copy_(theta)), motion
+        base.copy_(theta)
+        return motion
 
     def measure(self, base: Tensor, payloads: PayloadPair) -> Tensor:
         """The squared distance to a partner in each block of 256 weights, fp32 [B]; −1 for an unreadable block."""
@@ -136,6 +142,9 @@ class LatticeCodec(WeightCodec):
     def pack(self, theta: Tensor, base: Tensor) -> tuple[Tensor, float]:
         payload = in_huge_pages(torch.empty(self.payload_bytes, dtype=torch.uint8))
         return payload, lattice_ops.pack(theta, base, self._expected, payload, drift=float(self._drift))
+
+    def update_base(self, theta: Tensor, base: Tensor) -> float:
+        return lattice_ops.pack(theta, base, self._expected, None, drift=float(self._drift))
 
     def measure(self, base: Tensor, payloads: PayloadPair) -> Tensor:
         return lattice_ops.measure(base, payloads)

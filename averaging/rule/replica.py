@@ -14,7 +14,7 @@ import itertools
 import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -50,6 +50,13 @@ Allocator = Callable[[int, torch.dtype], Tensor]
 def zeros_in_memory(num_values: int, dtype: torch.dtype) -> Tensor:
     """The usual `Allocator`."""
     return in_huge_pages(torch.empty(num_values, dtype=dtype)).zero_()
+
+
+class SliceTraining(NamedTuple):
+    """The training that a slice has had since its last outer step."""
+
+    tokens: int
+    num_steps: int
 
 
 class Replica:
@@ -137,21 +144,32 @@ class Replica:
         self._tokens = [tokens + num_tokens for tokens in self._tokens]
         self._inner_steps = [steps + num_steps for steps in self._inner_steps]
 
-    def end_round(self, round: int) -> Update:
+    def take_training(self, round: int) -> SliceTraining:
+        """The training of this round's slice since its last outer step. Later steps count for the next one."""
+        number = round % len(self.slices)
+        training = SliceTraining(self._tokens[number], self._inner_steps[number])
+        self._tokens[number] = self._inner_steps[number] = 0
+        return training
+
+    def end_round(self, round: int, training: SliceTraining | None = None, *, is_alone: bool = False) -> Update:
         """Begin the outer step of this round's slice.
+
+        Args:
+            training: the result of `take_training`, if θ is a copy that was made at that time.
 
         Raises:
             FloatingPointError: the slice is not finite. The caller should call `undo_training`.
         """
-        number = round % len(self.slices)
-        current = self.slices[number]
-        tokens = 0 if current.is_behind else self.reported_tokens(self._tokens[number])
+        tokens, num_steps = training or self.take_training(round)
+        current = self.slice_of(round)
         current.outer.period = round // len(self.slices)
-        update = current.begin_outer_step(
-            round=round, tokens=tokens, num_inner_steps=self._inner_steps[number], pace=self.pace
+        return current.begin_outer_step(
+            round=round,
+            tokens=0 if current.is_behind else self.reported_tokens(tokens),
+            num_inner_steps=num_steps,
+            pace=self.pace,
+            is_alone=is_alone,
         )
-        self._tokens[number] = self._inner_steps[number] = 0
-        return update
 
     def reported_tokens(self, trained: int) -> int:
         """`Update.tokens` after training on this many tokens."""

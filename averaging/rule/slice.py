@@ -14,12 +14,14 @@ An update that arrives before the others moves θ at once (`Slice.add`). `base` 
 arrival does not change the mean.
 """
 
+import contextlib
 import functools
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -50,6 +52,7 @@ class Update:
         payload: the encoded weights of the slice.
         distance: the distance to a partner's weights for which they are encoded; the mean of all blocks.
         encode_for: encodes the same weights for a larger distance. Any thread may call it.
+        fill_payload: if the peer was alone, the payload has only zeros until this is called. Any thread may call it.
         ledger: the training in these weights. `Partners` adds it to the copy that it sends; a public peer sends none.
     """
 
@@ -58,6 +61,7 @@ class Update:
     payload: memoryview
     distance: float = 0.0
     encode_for: Callable[[float], memoryview] | None = None
+    fill_payload: Callable[[], object] | None = None
     ledger: LedgerState | None = None
 
 
@@ -119,7 +123,7 @@ class _PendingExchanges:
 
 
 class Slice:
-    """Averaging state of one slice. Not thread-safe: call it from the thread that trains, between two inner steps.
+    """Averaging state of one slice. Not thread-safe: call it between two inner steps, or inside `standing_in`.
 
     Args:
         theta: θ, fp32 or bf16 [N], contiguous, on any device; read by `pack` and corrected in place by `apply`.
@@ -172,7 +176,18 @@ class Slice:
         """The distance (L2 norm) up to which the update of a partner is not scaled down."""
         return self.admission.limit(self._motion)
 
-    def begin_outer_step(self, *, round: int, tokens: int, num_inner_steps: int, pace: float) -> Update:
+    @contextlib.contextmanager
+    def standing_in(self, weights: Tensor) -> Iterator[None]:
+        """Inside the block, these weights take the place of θ. So another thread may go on training the real ones."""
+        theta, self.theta = self.theta, weights
+        try:
+            yield
+        finally:
+            self.theta = theta
+
+    def begin_outer_step(
+        self, *, round: int, tokens: int, num_inner_steps: int, pace: float, is_alone: bool = False
+    ) -> Update:
         """Take the first half of the outer step, and `pack` its result. `apply` takes the second half.
 
         Args:
@@ -181,7 +196,7 @@ class Slice:
         """
         self._pace = pace
         self._prepare_theta(num_inner_steps)
-        own = self.pack(round=round, tokens=tokens)
+        own = self.pack(round=round, tokens=tokens, is_alone=is_alone)
         self._pending = _PendingExchanges(own=own, needs_outer_step=tokens > 0)
         return own
 
@@ -200,15 +215,21 @@ class Slice:
             self._pending.added.clear()
             self._pending.needs_outer_step = False
 
-    def pack(self, *, round: int, tokens: int) -> Update:
-        """Copy θ to `base`, and encode it for the partners. The arguments are those of `Update`.
+    def pack(self, *, round: int, tokens: int, is_alone: bool = False) -> Update:
+        """Copy θ to `base`, and encode it for the partners. A peer that is alone encodes it only if a partner appears.
 
         Raises:
             FloatingPointError: θ is not finite. `base` is unchanged, and the caller should call `undo_training`.
         """
         if not math.isfinite(float(torch.linalg.vector_norm(self.theta))):
             raise FloatingPointError("the weights are not finite after this round")
-        payload, motion = self._codec.pack(self.theta.cpu().float(), self.base)
+        weights, fill_payload = self.theta.cpu().float(), None
+        if is_alone:
+            motion = self._codec.update_base(weights, self.base)
+            payload = torch.from_numpy(np.zeros(self.payload_bytes, np.uint8))  # needs no RAM until it is written
+            fill_payload = functools.cache(lambda: payload.copy_(self._codec.encode(self.base)))
+        else:
+            payload, motion = self._codec.pack(weights, self.base)
         self._motion = motion + self._outer_motion
         own = Update(
             round=round,
@@ -216,6 +237,7 @@ class Slice:
             payload=payload.numpy().data,
             distance=self._codec.expected_distance,
             encode_for=lambda distance: self._codec.encode(self.base, distance=distance).numpy().data,
+            fill_payload=fill_payload,
         )
         self._pending = _PendingExchanges(own=own)
         return own

@@ -20,6 +20,8 @@ class Backend(Protocol):
     model: LanguageModel
     flat: FlatParameters
     """The trained weights of `model` as one vector θ. On a cluster, this is a copy of the weights that train."""
+    gathers_state: bool
+    """Whether the optimizer's state is in other processes, so that a checkpoint must first collect it in RAM."""
 
     @property
     def devices(self) -> str:

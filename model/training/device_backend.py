@@ -41,6 +41,8 @@ class DeviceBackend:
             always needs it.
     """
 
+    gathers_state = False
+
     def __init__(self, manifest: Manifest, *, store: BlobStore | None = None, recipe: Recipe = PLAIN_RECIPE) -> None:
         self.recipe = recipe
         self._inner = manifest.inner

@@ -25,9 +25,10 @@ from node.audits.claims import Claim, Claims
 from node.audits.downloads import AuditDownloads, downloads_folder
 from node.audits.proof import AuditModel, area_under_curve, evidence_of
 from node.computing.compute import Compute
-from node.data.batches import MAX_SHARD_BYTES, shard_windows
+from node.data.batches import MAX_SHARD_BYTES
 from node.data.data_blobs import current_plan
 from node.data.data_order import WorkUnit
+from node.data.open_shards import shard_windows
 from node.data.public_order import PublicOrder, control_place
 from node.data.shard_supply import usable_shards
 from node.swarm.swarm_node import HeartbeatCallback, SwarmNode

@@ -1,22 +1,30 @@
 """A peer's own checkpoints: when they are saved, and how they are loaded at the start.
 
-Training pauses while a checkpoint is written, because writing in the background would need a copy of the whole state in
-memory. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it, but at least
-once an hour.
+A GPU goes on training while a copy of its state is written in the background. Training pauses if RAM has no room for that
+copy, and on a CPU. Writing also wears out SSDs. So a peer saves after a round only if its budgets of time and bytes allow it,
+but at least once an hour.
 
-Checkpoints of a large model are *weights-only*: they lack the optimizer's state and the outer momentum, which a peer regains
-within a few dozen steps. A smaller model also gets such checkpoints for a while if a full one was too slow or has failed. When
-its peer pauses or leaves, it tries a full one first.
+A *weights-only* checkpoint lacks the optimizer's state and the outer momentum, which a peer regains within a few dozen
+steps. A peer saves these for a while if a full one was too large for its budgets or has failed, and always if a full one
+does not fit. When it pauses or leaves, it tries a full one first.
 """
 
 import asyncio
 import contextlib
+import copy
 import json
+import shutil
 from pathlib import Path
+from typing import Any, NamedTuple
+
+from torch import Tensor
 
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
+from model.hardware.devices import has_own_memory
+from model.hardware.memory import free_memory_bytes
 from node.computing.compute import Compute
-from node.data.disk_estimate import MAX_FULL_CHECKPOINT_WEIGHTS
+from node.computing.staging import StagedCopy, release_pinned_memory
+from node.data.disk_estimate import SMALL_MODEL_WEIGHTS
 from node.events import EventLog
 from node.rounds.training_state import TrainingState
 from protocol.deadlines import DAY_S, MAX_LOST_TRAINING_S
@@ -31,6 +39,18 @@ SAVING_FRACTION = 0.03
 """Saving may take this fraction of the time."""
 BYTES_PER_S = 3e6 / scale()
 """Long-term limit, because writing wears out SSDs: 5 TB in three weeks are about 1 % of the life of a common one."""
+MAX_FULL_BYTES_PER_WEIGHT = 28
+"""θ, the EMA, two moments of the optimizer, and three vectors of the averaging, all in fp32."""
+
+
+class _Taken(NamedTuple):
+    """The state between two steps. Without `staged`, it is already on the disk."""
+
+    tensors: dict[str, Tensor]
+    meta: dict[str, Any]
+    staged: StagedCopy | None
+    num_changes: int
+    version: str
 
 
 class Checkpoints:
@@ -102,7 +122,7 @@ class Checkpoints:
         """Save the learner's state, unless the last save was too short a time ago.
 
         A `final` save is skipped only if nothing has changed.
-        It is full if the model is small enough, and weights-only if that fails.
+        It is full if there is room for that, and weights-only if that fails.
 
         Returns:
             False if saving failed.
@@ -110,37 +130,66 @@ class Checkpoints:
         loop = asyncio.get_running_loop()
         if loop.time() < self._next_at_s and not final:
             return True
-        is_small = len(state.flat.theta) <= MAX_FULL_CHECKPOINT_WEIGHTS
+        fits = self._has_room_for_full(state)
         if not final:
-            return await self._write(state, is_full=is_small and loop.time() >= self._weights_only_until_s)
+            return await self._write(state, is_full=fits and loop.time() >= self._weights_only_until_s)
         if self._saved_in_full == _version(state, notes_to_save(self._facts)):
             return True
         with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
-            if is_small and await self._write(state, is_full=True):
+            if fits and await self._write(state, is_full=True, final=True):
                 return True
         # The same weights alone must not replace a checkpoint that may have the optimizer's state too.
-        return self._num_saved_changes == state.num_changes or await self._write(state, is_full=False)
+        return self._num_saved_changes == state.num_changes or await self._write(state, is_full=False, final=True)
 
-    async def _write(self, state: TrainingState, *, is_full: bool) -> bool:
+    def _has_room_for_full(self, state: TrainingState) -> bool:
+        """A peer starts only if the disk has room for the full checkpoints of a small model. Those of a large one
+        must leave as much room again for the rest of the run."""
+        if (num_weights := len(state.flat.theta)) <= SMALL_MODEL_WEIGHTS:
+            return True
+        needed_bytes = 2 * self._num_parts * num_weights * MAX_FULL_BYTES_PER_WEIGHT
+        if state.gathers_state and free_memory_bytes() < needed_bytes:
+            return False
+        with contextlib.suppress(OSError):
+            return shutil.disk_usage(self._folder.parent).free >= needed_bytes
+        return False
+
+    async def _write(self, state: TrainingState, *, is_full: bool, final: bool = False) -> bool:
         """Write one checkpoint, and set the time of the next. Returns False if writing failed."""
         loop = asyncio.get_running_loop()
         generation = self._generation = self._generation + 1
         ledger = self._facts.trained.state
         notes = notes_to_save(self._facts)
 
+        may_overlap = not final and has_own_memory(state.flat.theta.device)
+        run = self._compute.run_beside_steps if may_overlap else self._compute.run
+
+        def save(tensors: dict[str, Tensor], meta: dict[str, Any]) -> None:
+            save_checkpoint(self._folder, tensors, meta | notes, generation=generation)
+
+        def take(may_stage: bool) -> _Taken:
+            with (
+                spending("checkpoints") if may_stage else contextlib.nullcontext()
+            ):  # otherwise `write` is on this thread
+                tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
+                if (staged := state.stage(tensors) if may_stage else None) is None:
+                    save(tensors, meta)
+            return _Taken(tensors, copy.deepcopy(meta), staged, state.num_changes, _version(state, notes))
+
         def write() -> tuple[float, int]:
             with spending("checkpoints") as block:
-                tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
-                save_checkpoint(self._folder, tensors, meta | notes, generation=generation)
-            self._num_saved_changes = state.num_changes
-            self._saved_in_full = _version(state, notes) if is_full else None
+                taken = self._compute.between_steps(take, self._compute.is_beside_steps)
+                if taken.staged is not None:
+                    save(taken.tensors | taken.staged.take(), taken.meta)
+                    release_pinned_memory()
+            self._num_saved_changes = taken.num_changes
+            self._saved_in_full = taken.version if is_full else None
             self.saved_ledger = ledger
-            return block.seconds, sum(tensor.nbytes for tensor in tensors.values())
+            return block.seconds, sum(tensor.nbytes for tensor in taken.tensors.values())
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
         pause_s, overdue_in_s = 0.0, MAX_LOST_TRAINING_S
         try:
-            seconds, num_bytes = await self._compute.run(write)
+            seconds, num_bytes = await run(write)
             pause_s = self._num_parts * max(seconds / SAVING_FRACTION, num_bytes / BYTES_PER_S)
         except CheckpointError as error:
             self.report_failure(str(error))

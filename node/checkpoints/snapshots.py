@@ -102,7 +102,7 @@ class Snapshots:
         facts = self.offers.run.facts
         notes = {"ledger": facts.trained.state, "end": facts.end_note}
         try:
-            ref, local_loss = await self.learner.compute.run(self._write, round, may_quantize=may_quantize)
+            ref, local_loss = await self.learner.compute.run_beside_steps(self._write, round, may_quantize=may_quantize)
         except UserError as error:
             text = f"Could not store the weights of round {round} for new peers: {error}. Training goes on"
             self._node.events.warn("snapshot_failed", text, round=round, reason=str(error))
@@ -117,7 +117,7 @@ class Snapshots:
 
     @spending("checkpoints")
     def _write(self, round: int, *, may_quantize: bool) -> tuple[SnapshotRef, float | None]:
-        """Also returns the local loss. This runs on the compute thread, so the weights do not change meanwhile and need no copy."""
+        """Also returns the local loss. Steps do not change these weights, and averaging waits, so they need no copy."""
         weights = self.state.flat.views(self.state.result)
         root = self._pins.put("snapshots", encode_chunks(weights))
         quantized = None

@@ -43,7 +43,7 @@ class Best(NamedTuple):
 
 
 class SpareWeights:
-    """The spare weights of one learner. All methods run on the compute thread, and survive a full or unreadable disk.
+    """The spare weights of one learner. All methods block, and survive a full or unreadable disk.
 
     Args:
         folder: the run's folder.
@@ -61,7 +61,10 @@ class SpareWeights:
 
     @spending("checkpoints")
     def keep_if_best(self, loss: float, num_tokens: int) -> None:
-        """Call this right after `state.result` was measured on this many tokens. A pretrained base model competes too."""
+        """Call this right after `state.result` was measured on this many tokens. A pretrained base model competes too.
+
+        Steps may go on meanwhile, because they do not change that vector.
+        """
         facts = self._facts
         is_trained = bool(facts.trained.num_steps)
         if not self._keeps_best or facts.has_finished_weights or not (is_trained or facts.manifest.is_fine_tuning):

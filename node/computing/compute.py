@@ -1,12 +1,14 @@
-"""Runs torch in a thread of its own, so that the event loop never waits for a computation."""
+"""Runs torch in threads of its own, so that the event loop never waits for a computation."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import ctypes
 import functools
 import gc
 import os
 import sys
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -28,7 +30,11 @@ _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8
 
 
 class Compute(ABC):
-    """Runs blocking functions one after another with `run`. Meanwhile, `run_in_second_thread` can run short functions."""
+    """Runs blocking functions one after another.
+
+    `timed` takes the steps of training, and `run` does what happens between two steps. `run_beside_steps` keeps its place
+    in the order of `run`, but the steps go on meanwhile. `run_in_second_thread` waits for none of these.
+    """
 
     duty = 1.0
     """The fraction of the time in which `timed` may compute, which is how all training runs. Simulations ignore it."""
@@ -38,6 +44,19 @@ class Compute(ABC):
     @abstractmethod
     async def run[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run `function` and return its result. Cancelling this does not stop a function that has started."""
+
+    async def run_beside_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `run`, for a function that reaches the model and its device only through `between_steps`."""
+        return await self.run(function, *args, **kwargs)
+
+    @property
+    def is_beside_steps(self) -> bool:
+        """Whether steps may be running while the caller's function does. Never in simulations."""
+        return False
+
+    def between_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a part of a blocking function between two micro-batches, and wait for its result."""
+        return function(*args, **kwargs)
 
     @functools.cached_property
     def account(self) -> TimeAccount:
@@ -87,6 +106,7 @@ class Compute(ABC):
     @contextlib.asynccontextmanager
     async def between_micro_batches(self) -> AsyncIterator[None]:
         """Wait for the part of `timed_in_parts` that is in progress. No further one begins inside the block."""
+        await self._wait_for_background()
         released = self._released = asyncio.Event()
         try:
             await self.wait_for_thread()
@@ -94,6 +114,9 @@ class Compute(ABC):
         finally:
             self._released = None
             released.set()
+
+    async def _wait_for_background(self) -> None:  # noqa: B027  # simulations have no background
+        """Wait for the calls of `run_beside_steps`, while the steps go on."""
 
     async def run_in_second_thread[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a function that takes only milliseconds, without waiting for the functions of `run`. Such calls also run
@@ -110,7 +133,15 @@ class ThreadCompute(Compute):
         self.account = TimeAccount()
         self._executor.submit(self.account.attach)
         self._second = ThreadPoolExecutor(max_workers=1, thread_name_prefix="second", initializer=lower_priority)
+        self._background = ThreadPoolExecutor(
+            max_workers=1, thread_name_prefix="background", initializer=lower_priority
+        )
+        self._thread = threading.local()
         self._calls: set[Future[Any]] = set()
+        """Those of the compute thread that have not ended."""
+        self._steps: set[Future[Any]] = set()
+        """Those of them that are `timed`."""
+        self._background_calls: set[Future[Any]] = set()
         self._timed_since_s = 0.0
         self._resting = asyncio.Lock()
         self._expects_follow_up = False
@@ -121,15 +152,42 @@ class ThreadCompute(Compute):
         Raises:
             OutOfMemoryError: memory ran out.
         """
+        if self._background_calls:
+            return await self._submit_in_background(lambda: self._between_steps(function, *args, **kwargs))
         self._expects_follow_up = True
         return await self._submit(function, *args, **kwargs)
 
+    async def run_beside_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        earlier = self._calls - self._steps
+
+        def call() -> T:
+            concurrent.futures.wait(earlier)
+            self._thread.is_beside_steps = True
+            return function(*args, **kwargs)
+
+        return await self._submit_in_background(call)
+
+    @property
+    def is_beside_steps(self) -> bool:
+        return getattr(self._thread, "is_beside_steps", False)
+
+    def between_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        if self.is_beside_steps:
+            return self._between_steps(function, *args, **kwargs)
+        return function(*args, **kwargs)
+
+    def _between_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return _tracked(self._executor.submit(function, *args, **kwargs), self._calls).result()
+
     async def _submit[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        call = self._executor.submit(function, *args, **kwargs)
-        self._calls.add(call)
-        call.add_done_callback(self._calls.discard)
-        with _translating_errors():
-            return await asyncio.wrap_future(call)
+        return await _result_of(_tracked(self._executor.submit(function, *args, **kwargs), self._calls))
+
+    async def _submit_in_background[T](self, function: Callable[[], T]) -> T:
+        return await _result_of(_tracked(self._background.submit(function), self._background_calls))
+
+    async def _wait_for_background(self) -> None:
+        while self._background_calls:
+            await asyncio.wrap_future(self._background.submit(int))  # does nothing, but runs last
 
     @property
     def is_awaited(self) -> bool:
@@ -149,7 +207,8 @@ class ThreadCompute(Compute):
         # While one stage peer rests, the others must not compute.
         async with self._resting if self.duty < 1.0 else contextlib.nullcontext():
             self._timed_since_s = time.monotonic()
-            result, seconds = await self._submit(_with_seconds, function, *args, **kwargs)
+            step = self._executor.submit(_with_seconds, function, *args, **kwargs)
+            result, seconds = await _result_of(_tracked(_tracked(step, self._calls), self._steps))
             if (rest_s := seconds * (1.0 / self.duty - 1.0)) > 0.0:
                 await asyncio.sleep(rest_s)
         return result, seconds + rest_s
@@ -160,8 +219,20 @@ class ThreadCompute(Compute):
             return await loop.run_in_executor(self._second, lambda: function(*args, **kwargs))
 
     def close(self) -> None:
+        self._background.shutdown(wait=True, cancel_futures=True)  # first, because it uses the compute thread
         self._executor.shutdown(wait=True, cancel_futures=True)
         self._second.shutdown(wait=True, cancel_futures=True)
+
+
+def _tracked[T](call: Future[T], running: set[Future[Any]]) -> Future[T]:
+    running.add(call)
+    call.add_done_callback(running.discard)
+    return call
+
+
+async def _result_of[T](call: Future[T]) -> T:
+    with _translating_errors():
+        return await asyncio.wrap_future(call)
 
 
 @contextlib.contextmanager

@@ -7,7 +7,6 @@ never leaves the machine. Work units then only count the tokens.
 
 import asyncio
 import contextlib
-import hashlib
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Container, Sequence
@@ -21,16 +20,16 @@ from torch import Tensor
 from model.data.batches import Windows, has_sequence, heldout_by_source
 from model.data.encoding import Encoded
 from model.data.local_data import read_local_data, split_local_data
-from model.data.packing import check_packing_cost, has_conversations
 from model.data.questions import MAX_QUESTIONS_BYTES
 from model.data.reading.options import DEFAULT_READING, ReadOptions
 from model.data.rehearsal import MAX_REHEARSAL_BYTES
 from model.data.sequence_length import length_limit
-from model.data.shards import ShardIndex, Tokens, decode_tokens, index_bytes
+from model.data.shards import ShardIndex, Tokens, index_bytes
 from model.data.tokenizer import MAX_TOKENIZER_BYTES
 from model.formats.pretrained_files import MAX_PRETRAINED_FILES_BYTES
 from node.data.data_order import WorkUnit
 from node.data.data_updates import DataUpdates
+from node.data.open_shards import OpenShards, checked_tokens, seed_of
 from node.data.public_order import PublicOrder
 from node.data.run_files import fetch_run_file
 from node.data.shard_supply import PREFETCH_S, ShardSupply
@@ -39,17 +38,14 @@ from node.storage.local_heldout import LocalHeldout, write_local_heldout
 from node.swarm.progress import DataShortage, Progress
 from node.swarm.run_state import RunState
 from node.swarm.swarm_node import SwarmNode
-from protocol.blobs.store import LEAF_BYTES, BlobDamagedError
+from protocol.blobs.store import BlobDamagedError
 from protocol.deadlines import RETRY_SOON_S
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.data_plan import DataPlan, max_shards
-from protocol.run.manifest import Manifest
 from protocol.run.records import PlacedLease
 
 MAX_SHARD_BYTES = 16 << 20
-OPEN_SHARDS_BYTES = 32 * LEAF_BYTES
-"""The total size of the shards that stay in memory. In a small dataset, a peer often changes between them."""
 MAX_EMPTY_UNITS = 1024
 """A step pauses after this many work units without a sequence. If a manifest overstates the size of its data, nearly
 all work units are empty, and skipping them would block the event loop."""
@@ -117,7 +113,7 @@ class BatchSource(ABC):
         while num_missing:
             if self._unit is None and (stored := await self._instead_of_next_unit(num_missing)) is not None:
                 self.windows = stored
-                parts.append(stored.sample(num_missing, seed=_seed(f"{self._run.peer}/{self._progress.tokens}")))
+                parts.append(stored.sample(num_missing, seed=seed_of(f"{self._run.peer}/{self._progress.tokens}")))
                 num_missing = 0
                 break
             if (unit := self._current_unit()) is None:
@@ -187,7 +183,7 @@ class BatchSource(ABC):
         """The sequences at some of the places that `_open` has returned."""
 
     def _prefetch(self, num_sequences: int) -> None:  # noqa: B027
-        """Download the data for the next step of this size, and for some seconds after it."""
+        """Download and open the data for the next step of this size, and for some seconds after it."""
 
 
 class LocalSource(BatchSource):
@@ -196,7 +192,7 @@ class LocalSource(BatchSource):
     def __init__(self, tokens: Tokens, *, choice: WorkUnitChoice, progress: Progress, sequence_tokens: int = 0) -> None:
         super().__init__(choice, progress)
         self._sequence_tokens = sequence_tokens or self._sequence_tokens
-        seed = _seed(f"{self._choice.seed}/{self._run.peer}")
+        seed = seed_of(f"{self._choice.seed}/{self._run.peer}")
         self._local = Windows(tokens, seed=seed, sequence_tokens=self._sequence_tokens)
         self.num_local_sequences = self._local.num_separate
 
@@ -234,11 +230,11 @@ class ShardSource(BatchSource):
         super().__init__(choice, progress)
         self._supply = supply
         supply.on_shortage = self._note_supply
-        self._opened: dict[tuple[BlobId, int], Windows] = {}
-        """The open shards, by shard and epoch; the one that was used last is at the end."""
+        self._shards = OpenShards(supply, choice)
 
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()
+        self._shards.stop()
 
     def _note_supply(self, shortage: DataShortage | None) -> None:
         self._note_shortage(shortage)
@@ -264,18 +260,9 @@ class ShardSource(BatchSource):
         return windows, unit.places(windows.num_sequences, self._choice.units)
 
     async def _windows_of(self, unit: WorkUnit, blob: BlobId) -> Windows:
-        while (windows := self._opened.pop((blob, unit.epoch), None) or await self._load(blob, unit.epoch)) is None:
+        while (windows := await self._shards.get(blob, unit.epoch)) is None:
             blob = await self._supply.choose(unit.shard)
-        self._opened[blob, unit.epoch] = windows
-        while sum(max(opened.size_bytes, LEAF_BYTES) for opened in self._opened.values()) > OPEN_SHARDS_BYTES:
-            del self._opened[next(iter(self._opened))]
         return windows
-
-    async def _load(self, blob: BlobId, epoch: int) -> Windows | None:
-        if (data := await self._supply.read(blob)) is None:
-            return None
-        seed = f"{self._choice.seed}/{epoch}/{blob}"
-        return await asyncio.to_thread(shard_windows, data, self._run.manifest, seed=seed)
 
     def _read(self, windows: Windows, places: range) -> Tensor:
         windows.cursor = places.start
@@ -290,7 +277,9 @@ class ShardSource(BatchSource):
                 unit_tokens - (self._num_read + 2) * self._sequence_tokens
             )  # a work unit may be two sequences short
         if needed_tokens > 0:
-            self._supply.prefetch(unit.shard for unit in self._choice.upcoming(math.ceil(needed_tokens / unit_tokens)))
+            upcoming = self._choice.upcoming(math.ceil(needed_tokens / unit_tokens))
+            self._supply.prefetch(unit.shard for unit in upcoming)
+            self._shards.open_ahead(upcoming)
 
 
 async def open_source(
@@ -348,7 +337,7 @@ async def open_source(
         await read(BlobId(manifest.data.questions), MAX_QUESTIONS_BYTES)
     if manifest.data.rehearsal is not None:
         await read(BlobId(manifest.data.rehearsal), MAX_REHEARSAL_BYTES)
-    heldout = _affordable_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest)
+    heldout = checked_tokens(await read(BlobId(manifest.data.heldout), MAX_SHARD_BYTES), manifest)
     if len(heldout) > manifest.data.heldout_tokens:
         raise UserError("this run's held-out set is larger than its manifest says; tell its organiser")
     for part in heldout_by_source(heldout, manifest.data).values():
@@ -405,22 +394,3 @@ async def _hold_out(
     with contextlib.suppress(OSError):  # an export then says that its loss is on public text
         write_local_heldout(node.resources.folder, heldout)
     return tokens, heldout
-
-
-def shard_windows(data: bytes, manifest: Manifest, *, seed: str) -> Windows:
-    """The sequences of a shard. `seed` is that of the order, the epoch and the blob, joined by slashes."""
-    tokens = _affordable_tokens(data, manifest)
-    return Windows(tokens, seed=_seed(seed), sequence_tokens=manifest.inner.sequence_tokens)
-
-
-def _affordable_tokens(data: bytes, manifest: Manifest) -> Tokens:
-    """Raises UserError for tokens that need more memory than the estimate has. Conversations need an attention mask."""
-    tokens = decode_tokens(data, manifest.model.vocab_size)
-    check_packing_cost(tokens, manifest.sequence_tokens)
-    if has_conversations(tokens) and not manifest.may_have_conversations:
-        raise UserError("this run has conversations but no chat template; tell its organiser")
-    return tokens
-
-
-def _seed(text: str) -> int:
-    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8], "big")

@@ -27,9 +27,9 @@ from protocol.run.sizes import initial_files_bytes, max_snapshot_bytes, may_quan
 
 _TOKENIZER_BYTES_PER_TOKEN = 75
 """The usual size of a `tokenizer.json`, per token of the vocabulary."""
-MAX_FULL_CHECKPOINT_WEIGHTS = 600_000_000
-"""A peer that trains more weights saves only these (node/checkpoints/own_checkpoints.py). A full checkpoint per hour would
-exceed its budget for writing."""
+SMALL_MODEL_WEIGHTS = 600_000_000
+"""A peer that trains more weights needs disk space only for these. It saves the optimizer's state if there is room
+(node/checkpoints/own_checkpoints.py)."""
 _EMA_BYTES = 4
 _OTHER_STATE_BYTES = 0.1
 """Per trained parameter, the values of a checkpoint that exist once per block or tensor."""
@@ -93,7 +93,7 @@ def blob_budget_bytes(manifest: Manifest) -> float:
 def _max_state_bytes(manifest: Manifest) -> float:
     """The checkpoints, the spare weights, and the averaging state if there is too little RAM for it."""
     per_checkpoint = (
-        _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()))
+        _checkpoint_bytes(manifest, optimizer_bytes=max(_OPTIMIZER_BYTES.values()), full_fraction=1.0)
         + _OTHER_STATE_BYTES
         + (0 if manifest.sync.has_end else _EMA_BYTES)
     )
@@ -102,10 +102,8 @@ def _max_state_bytes(manifest: Manifest) -> float:
     return (_NUM_CHECKPOINTS * per_checkpoint + averaging + spare) * manifest.num_trained
 
 
-def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int) -> float:
-    """Per trained parameter, without the EMA. If the largest part saves only its weights, the others may still save all."""
-    num_small = len(manifest.parts) - (num_trained_per_peer(manifest) > MAX_FULL_CHECKPOINT_WEIGHTS)
-    full_fraction = min(1.0, num_small * MAX_FULL_CHECKPOINT_WEIGHTS / manifest.num_trained)
+def _checkpoint_bytes(manifest: Manifest, *, optimizer_bytes: int, full_fraction: float) -> float:
+    """Per trained parameter, without the EMA. `full_fraction` of them are saved with their optimizer's state."""
     return 4 + full_fraction * (manifest.sync.state_bytes + (0 if manifest.kind == "custom" else optimizer_bytes))
 
 
@@ -120,7 +118,9 @@ def min_disk_bytes(manifest: Manifest, *, stored_bytes: int = 0) -> float:
 def checkpoints_bytes(manifest: Manifest) -> float:
     """The space for the two checkpoints that a peer keeps, and for its best weights."""
     optimizer_bytes = 0 if manifest.kind == "custom" else _OPTIMIZER_BYTES[manifest.inner.optimizer]
-    per_weight = _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes)
+    num_small = len(manifest.parts) - (num_trained_per_peer(manifest) > SMALL_MODEL_WEIGHTS)
+    full_fraction = min(1.0, num_small * SMALL_MODEL_WEIGHTS / manifest.num_trained)
+    per_weight = _checkpoint_bytes(manifest, optimizer_bytes=optimizer_bytes, full_fraction=full_fraction)
     best = 4 * (manifest.kind == "full_model")
     return (_NUM_CHECKPOINTS * per_weight + best) * manifest.num_trained / len(manifest.parts)
 

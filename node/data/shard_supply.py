@@ -144,6 +144,10 @@ class ShardSupply:
         shard = self._shards[number % len(self._shards)]
         return self._replacements.get(shard, shard)
 
+    def is_stored(self, blob: BlobId) -> bool:
+        """Whether this shard is on the disk."""
+        return self._store.has(blob)
+
     async def choose(
         self,
         number: int,

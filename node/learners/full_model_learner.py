@@ -64,6 +64,7 @@ class FullModelLearner(Learner):
         super().__init__(
             trainer.manifest, trainer.backend.flat, compute=compute, keeps_ema=self.recipe.keeps_ema, zeros=zeros
         )
+        self.gathers_state = trainer.backend.gathers_state
         self._source = source
         self._site = site
         self.local_heldout = source.local_heldout
@@ -176,7 +177,7 @@ class FullModelLearner(Learner):
 
     async def heldout_loss(self, on_loss: OnLoss | None = None) -> HeldoutLoss | None:
         try:
-            losses = await self.compute.run(self._measure_result, on_loss)
+            losses = await self.compute.run_beside_steps(self._measure_result, on_loss)
             local = await self.measure_local_loss()
         except UserError as error:  # another program has taken the memory
             logger.warning("the loss of this round was not measured: %s", error)
@@ -203,7 +204,8 @@ class FullModelLearner(Learner):
             digest.update(weights[name].detach().cpu().float().numpy().ravel().data.cast("B"))
         key = digest.digest() + "".join(texts or ()).encode()
         if (losses := dict(self._known_losses).get(key)) is None:
-            losses = self.trainer.heldout_losses(weights, texts=texts)
+            measure = spending("evaluation")(self.trainer.heldout_losses)
+            losses = self.compute.between_steps(measure, weights, texts=texts)
             self._known_losses.append((key, losses))
         return losses
 

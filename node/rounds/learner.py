@@ -29,7 +29,7 @@ from protocol.run.manifest import Manifest
 from protocol.run.sizes import exchange_plan
 
 OnLoss = Callable[[float, int], None]
-"""Gets the held-out loss of `state.result` and its number of tokens, on the compute thread and before the weights change."""
+"""Gets the held-out loss of `state.result` and its number of tokens, before these weights change. Steps may go on meanwhile."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +53,8 @@ class Learner(ABC):
     """Whether other peers wait for this learner's steps. Then it goes on until `finish_step`, even if a pause is due."""
     has_whole_model = True
     """False if the weights are useful only together with those of other peers."""
+    gathers_state = False
+    """Whether `state_dict` collects the optimizer's state from other processes, and so needs RAM for all of it."""
     local_heldout: LocalHeldout | None = None
     num_checked_tokens = 0
     """The tokens of all loss checks so far, if the learner knows them."""
@@ -75,6 +77,7 @@ class Learner(ABC):
             sync=manifest.sync,
             num_slices=exchange_plan(manifest).num_slices,
             keeps_ema=keeps_ema,
+            compute=compute,
             inner_optimizer=None if manifest.kind == "custom" else manifest.inner.optimizer,
             zeros=zeros,
             config=SITES_CONFIG if manifest.has_local_data else DEFAULT_CONFIG,

@@ -12,10 +12,12 @@ The outer step has two halves. The first changes the slice just before it is pac
 
 import asyncio
 import contextlib
+import functools
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import replace
+from typing import NamedTuple
 
 from averaging.pace import useful_round_s
 from averaging.rule.slice import Update
@@ -34,8 +36,13 @@ from protocol.deadlines import SPREAD_S, URGENT_POLL_S
 from protocol.discovery.buckets import bucket_to_visit
 from protocol.identity import PeerId
 from protocol.run.invitations import machine_of
-from protocol.run.records import ExchangeNote, LedgerState
+from protocol.run.records import ExchangeNote, LedgerState, TrainerRecord
 from protocol.run.sizes import exchange_plan
+
+
+class _Packing(NamedTuple):
+    round: int
+    update: Awaitable[Update]
 
 
 class RoundLoop:
@@ -99,16 +106,19 @@ class RoundLoop:
                 await self._take_inner_steps(tasks)
                 if self._run.has_finished_model:
                     break
-                if (update := await self._begin_outer_step()) is not None:
+                if (packing := await self._begin_outer_step(tasks)) is not None:
                     ledger = self._session.announcement.ledger()
                     earlier = list(self._synchronizing.values())
-                    self._synchronizing[update.round] = tasks.create_task(self._synchronize(update, ledger, earlier))
+                    self._synchronizing[packing.round] = tasks.create_task(self._synchronize(packing, ledger, earlier))
 
-    async def _synchronize(self, update: Update, ledger: LedgerState | None, earlier: list[asyncio.Task[None]]) -> None:
+    async def _synchronize(
+        self, packing: _Packing, ledger: LedgerState | None, earlier: list[asyncio.Task[None]]
+    ) -> None:
         """The rest of a round. It runs during the inner steps of the next one, and ends after the `earlier` rounds."""
         # Wake the tasks that count rounds. If they woke any earlier, they could stop the loop before this exchange.
         self._run.facts.changes.notify()
         with self._delaying_wind_down():
+            update = await packing.update
             results = await self._exchange(update, ledger)
             notes = await self.partners.average(update, results, round=update.round)  # ends the outer step
         self._report_exchanges(update, results, notes)
@@ -212,9 +222,10 @@ class RoundLoop:
 
     # ---- packing
 
-    async def _begin_outer_step(self) -> Update | None:
+    async def _begin_outer_step(self, tasks: asyncio.TaskGroup) -> _Packing | None:
         """Take the first half of a slice's outer step (`before_exchange`), and pack the result. This begins the next round.
 
+        On a GPU, this returns as soon as a copy of the slice is queued, and the steps go on while that is packed.
         Returns None if this peer has missed the round, and an exchange must end before it can pack for a later one.
         """
         session = self._session
@@ -226,22 +237,43 @@ class RoundLoop:
             state.replica.fall_behind(math.inf, planned_period_s=exchange_plan(self._run.manifest).planned_period_s)
             self._run.facts.fall_behind(leader)
         state.replica.pace = self._run.facts.times.pace(self.timetable.round)
-        num_divergences = state.num_divergences
         started_s = loop.time()
         async with session.compute.between_micro_batches():
             round = self.timetable.round_to_pack()
             if not all(task.done() for task in self._blocking(round).values()):
                 self.timetable.skip_to(round)
                 return None
-            update = await session.compute.run(state.end_round, round + 1)
+            update: asyncio.Future[Update]
+            if state.can_stage():
+                is_copied = asyncio.Event()
+                update = tasks.create_task(self._pack(round, due_s=due_s, started_s=started_s, is_copied=is_copied))
+                await is_copied.wait()  # if packing fails, the task group cancels this
+            else:
+                update = loop.create_future()
+                update.set_result(await self._pack(round, due_s=due_s, started_s=started_s))
+        session.progress.rounds_done += 1
+        self._update_progress()
+        return _Packing(round, update)
+
+    async def _pack(
+        self, round: int, *, due_s: float, started_s: float, is_copied: asyncio.Event | None = None
+    ) -> Update:
+        """With `is_copied`, the work is done beside the steps."""
+        state, compute, loop = self._state, self._session.compute, asyncio.get_running_loop()
+        num_divergences = state.num_divergences
+        is_alone = not (self._run.manifest.sync.partners and self._candidates())
+        if is_copied is None:
+            update = await compute.run(state.end_round, round + 1, is_alone=is_alone)
+        else:
+            on_copied = functools.partial(loop.call_soon_threadsafe, is_copied.set)
+            update = await compute.run_beside_steps(state.end_round, round + 1, is_alone=is_alone, on_copied=on_copied)
+            is_copied.set()
         self.timetable.count_packing(loop.time() - started_s)
         self._delays_s.append(loop.time() - due_s)
         if is_discarded := state.num_divergences > num_divergences:
             text = f"Training diverged in round {round}; continuing from the weights before that round"
-            session.events.warn("diverged", text, round=round)
+            self._session.events.warn("diverged", text, round=round)
         state.losses.count_round(is_discarded=is_discarded)
-        session.progress.rounds_done += 1
-        self._update_progress()
         return update
 
     def _blocking(self, packing: int) -> dict[int, asyncio.Task[None]]:
@@ -292,8 +324,10 @@ class RoundLoop:
 
     async def _meet_partners(self, update: Update, ledger: LedgerState | None, *, round: int) -> list[ExchangeResult]:
         limits = replace(self.partners.limits(round), lead_s=self.timetable.lead_s)
-        candidates = self._run.with_own_part(self._session.node.speed_groups.trainers | self._run.directory.candidates)
-        return await self.partners.exchange(update, candidates, round=round, ledger=ledger, limits=limits)
+        return await self.partners.exchange(update, self._candidates(), round=round, ledger=ledger, limits=limits)
+
+    def _candidates(self) -> dict[PeerId, TrainerRecord]:
+        return self._run.with_own_part(self._session.node.speed_groups.trainers | self._run.directory.candidates)
 
     async def _visit_buckets(self) -> None:
         """Read another bucket of the directory shortly before the exchanges, so that they never wait for the DHT.

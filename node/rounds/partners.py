@@ -5,7 +5,7 @@ The update of a public peer that does not count (averaging/defence/reputations.p
 
 import asyncio
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from averaging.averager import Averager, OneWay
@@ -120,13 +120,13 @@ class Partners:
                     break
                 further = [arrived.get_nowait() for _ in range(arrived.qsize())]
                 if usable := self._usable([first, *further]):
-                    await self._compute.run(self._state.add, update, usable)
+                    await self._run_averaging(self._state.add, update, usable)
         return exchanging.result()
 
     async def average(self, update: Update, results: list[ExchangeResult], *, round: int) -> list[ExchangeNote]:
         """Finish the average; returns a note about each exchange and each timeout with a peer that counts."""
         usable = self._usable(result.remote for result in results)
-        outcome = await self._compute.run(self._state.apply, update, usable)
+        outcome = await self._run_averaging(self._state.apply, update, usable)
         used = [remote for remote in usable if outcome.verdicts[remote.peer].kind != "refused"]
         follows_crowd = self._run.member.is_trusted and self._run.follows_crowd
         counted = [r for r in used if r.is_trusted or (follows_crowd and self._reputations.is_verified(r.peer))]
@@ -142,6 +142,12 @@ class Partners:
         if results and not notes:  # this peer has only met partners that do not count
             return [ExchangeNote(round=round, partner=None, outcome="alone", seconds=0.0)]
         return notes
+
+    async def _run_averaging[T](
+        self, method: Callable[[Update, list[RemoteUpdate]], T], own: Update, partners: list[RemoteUpdate]
+    ) -> T:
+        run = self._compute.run_beside_steps if self._state.can_stage() else self._compute.run
+        return await run(method, own, partners)
 
     def _is_reported(self, result: ExchangeResult, outcome: Outcome) -> bool:
         """An exchange with a public peer is reported only if its update was judged, or was missing and would have counted."""

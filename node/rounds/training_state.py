@@ -2,14 +2,15 @@
 
     step, step, …  ─►  end_round (packs a slice to send)  ─►  step, step, …  ─►  apply
 
-All methods run on the compute thread, between two micro-batches.
+All methods run on the compute thread, between two micro-batches. But if `can_stage`, then `end_round`, `add` and `apply`
+may run beside the steps. They then work in RAM, and the compute thread only queues a copy, and later adds a difference.
 """
 
 import contextlib
 import math
 import statistics
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, Protocol
 
@@ -18,11 +19,13 @@ from torch import Tensor
 
 from averaging.config import DEFAULT_CONFIG, AveragingConfig
 from averaging.defence.steady_harm import secret_of
-from averaging.rule.replica import Allocator, Replica, zeros_in_memory
+from averaging.rule.replica import Allocator, Replica, SliceTraining, zeros_in_memory
 from averaging.rule.slice import Outcome, RemoteUpdate, Update
 from kernels.stochastic_rounding import copy_rounded
 from model.formats.quantized_weights import quantization_error
 from model.training.flat_parameters import LAYOUT_KEY, FlatWeights
+from node.computing.compute import Compute
+from node.computing.staging import StagedCopy, can_stage, queue_addition
 from node.rounds.divergence import LossHistory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
@@ -34,6 +37,8 @@ MAX_VARIANCE_FACTOR = 2.0
 
 class LearnerCalls(Protocol):
     """The methods that a `TrainingState` calls on its learner. `Learner` (node/rounds/learner.py) explains them."""
+
+    gathers_state: bool
 
     def read_weights(self, span: slice) -> None: ...
     def changing(self, span: slice) -> contextlib.AbstractContextManager[None]: ...
@@ -64,11 +69,13 @@ class TrainingState:
         sync: SyncSpec,
         num_slices: int,
         keeps_ema: bool,
+        compute: Compute,
         inner_optimizer: str | None = None,
         zeros: Allocator = zeros_in_memory,
         config: AveragingConfig = DEFAULT_CONFIG,
     ) -> None:
         self._learner = learner
+        self._compute = compute
         self.flat = flat
         self.replica = Replica(
             flat.theta,
@@ -99,7 +106,7 @@ class TrainingState:
         self.loaded_round = 0
         """The number of rounds that the loaded weights had trained. The swarm may be in a much later round."""
         self._busy_s = deque([0.0], maxlen=9)
-        """For each of the last rounds, the time in which averaging has kept the learner from training."""
+        """For each of the last rounds, the time that averaging has taken."""
         self.is_shared = False
         """Whether these weights contain training of other peers, from this session or an earlier one."""
         self._ema = self.replica.base.clone() if keeps_ema else None
@@ -157,37 +164,95 @@ class TrainingState:
         self.replica.count_step(tokens, num_steps=num_steps)
         self.tokens += tokens
 
-    def end_round(self, next_round: int) -> Update:
+    def can_stage(self) -> bool:
+        """Whether averaging should run beside the steps. It needs two copies of a slice in fp32."""
+        return can_stage(self.flat.theta.device, 2 * self.replica.slices[-1].base.nbytes)
+
+    def end_round(
+        self, next_round: int, *, is_alone: bool = False, on_copied: Callable[[], object] = lambda: None
+    ) -> Update:
         """End the round: begin the outer step of a slice, and pack it. The next step belongs to `next_round`.
 
         The update gets the number `next_round - 1`. After missed rounds, this is the round for which the other peers
         exchange now. If the slice is not finite, the training since the last exchanges is discarded, and the weights from
         before it are packed.
+
+        Args:
+            is_alone: see `Slice.pack`.
+            on_copied: beside the steps, this is called as soon as the next round has begun.
         """
         round = next_round - 1
         self._busy_s.append(0.0)
         try:
-            update = self._begin_outer_step(round)
+            if self._compute.is_beside_steps:
+                update = self._pack_a_copy(round, is_alone=is_alone, on_copied=on_copied)
+            else:
+                self._begin_round(next_round)
+                update = self._pack(round, is_alone=is_alone)
         except FloatingPointError:
-            self._undo_training()
-            update = self._begin_outer_step(round)
+            update = self._compute.between_steps(self._undo_and_pack, round)
         self.num_changes += 1
-        self.round = next_round
-        self._steps_of_last_rounds.append(self.steps_in_round)
         steps_per_round = statistics.fmean(self._steps_of_last_rounds)
         self.replica.swarm_size.steps_per_period = steps_per_round * len(self.replica.slices)
-        self.steps_in_round = 0
         return update
 
-    def _begin_outer_step(self, round: int) -> Update:
-        with self._changing(self.replica.span_of(round)):
-            return self.replica.end_round(round)
+    def _begin_round(self, round: int) -> None:
+        self.round = round
+        self._steps_of_last_rounds.append(self.steps_in_round)
+        self.steps_in_round = 0
+
+    def _pack(self, round: int, *, is_alone: bool = False) -> Update:
+        with self._changing(round):
+            return self.replica.end_round(round, is_alone=is_alone)
+
+    def _undo_and_pack(self, round: int) -> Update:
+        self._undo_training()
+        return self._pack(round)
+
+    def _pack_a_copy(self, round: int, *, is_alone: bool, on_copied: Callable[[], object]) -> Update:
+        theta, current = self.flat.theta, self.replica.slice_of(round)
+
+        @spending("averaging")
+        def copy() -> tuple[StagedCopy, SliceTraining]:
+            staged = StagedCopy({"theta": current.theta}, theta.device)
+            self._begin_round(round + 1)
+            return staged, self.replica.take_training(round)
+
+        staged, training = self._compute.between_steps(copy)
+        on_copied()
+        before = staged.take()["theta"]
+        with self._standing_in(round, before.to(torch.float32, copy=True)) as weights:
+            update = self.replica.end_round(round, training, is_alone=is_alone)
+            weights.sub_(before)
+            del before  # the difference reuses its pinned memory
+        return update
 
     @contextlib.contextmanager
-    def _changing(self, span: slice) -> Iterator[None]:
-        with spending("averaging") as block, self._learner.changing(span):
+    def _changing(self, round: int) -> Iterator[None]:
+        """The block may add something to the round's slice of θ. Between two steps, it may also read it."""
+        if self._compute.is_beside_steps:
+            with self._standing_in(round, torch.zeros_like(self.replica.slice_of(round).base)):
+                yield
+            return
+        with spending("averaging") as block, self._learner.changing(self.replica.span_of(round)):
             yield
         self._busy_s[-1] += block.seconds
+
+    @contextlib.contextmanager
+    def _standing_in(self, round: int, weights: Tensor) -> Iterator[Tensor]:
+        """`weights` replace the round's slice of θ inside the block. What they are at its end is added to θ."""
+        with spending("averaging") as block:
+            with self.replica.slice_of(round).standing_in(weights):
+                yield weights
+            difference = weights.pin_memory() if weights.any() else None
+        self._busy_s[-1] += block.seconds
+        if difference is not None:
+            self._compute.between_steps(self._add_to_theta, self.replica.span_of(round), difference)
+
+    @spending("averaging")
+    def _add_to_theta(self, span: slice, difference: Tensor) -> None:
+        with self._learner.changing(span):
+            queue_addition(self.flat.theta[span], difference)
 
     @contextlib.contextmanager
     def _limiting_variances(self) -> Iterator[None]:
@@ -206,7 +271,7 @@ class TrainingState:
     def _checked_loss(self, span: slice, values: Tensor) -> float | None:
         """The loss with other values in `span`. Its time does not count in `averaging_s`, because public
         partners could then slow the pace."""
-        return self._learner.sample_loss(span, values)
+        return self._compute.between_steps(spending("evaluation")(self._learner.sample_loss), span, values)
 
     @property
     def averaging_s(self) -> float:
@@ -220,7 +285,7 @@ class TrainingState:
 
     def add(self, own: Update, partners: Sequence[RemoteUpdate]) -> None:
         """Average with the first partners, while the updates of others may still arrive. `apply` must follow."""
-        with self._changing(self.replica.span_of(own.round)), self._limiting_variances():
+        with self._changing(own.round), self._limiting_variances():
             self.replica.slice_of(own.round).add(own, partners)
 
     @spending("averaging")
@@ -228,7 +293,7 @@ class TrainingState:
         """Average the slice of our update with those of the partners, if there are any."""
         replica, span = self.replica, self.replica.span_of(own.round)
         current = replica.slice_of(own.round)
-        changing = contextlib.nullcontext() if current.has_added(partners) else self._changing(span)
+        changing = contextlib.nullcontext() if current.has_added(partners) else self._changing(own.round)
         with changing, self._limiting_variances():
             outcome = current.apply(own, partners)
         self.num_changes += 1
@@ -253,7 +318,8 @@ class TrainingState:
             return all(quantization_error(part.base) <= part.usual_distance for part in known)
         # It has packed no training at all, but its steps since then show how fast the weights move.
         first = self.replica.slices[0]
-        return quantization_error(first.base) <= float(torch.dist(first.theta.cpu().float(), first.base))
+        moved = self._compute.between_steps(lambda: float(torch.dist(first.theta.cpu().float(), first.base)))
+        return quantization_error(first.base) <= moved
 
     def distance(self, weights: Mapping[str, Tensor]) -> float:
         """The relative distance of `weights` from our own after the last round: ‖weights − own‖ / ‖own‖."""
@@ -288,6 +354,19 @@ class TrainingState:
         if self._ema is not None:
             tensors["ema"] = self._ema
         return tensors | self._learner.state_dict(), self.saved_values() | {"replica": histories}
+
+    @property
+    def gathers_state(self) -> bool:
+        """See `Learner.gathers_state`."""
+        return self._learner.gathers_state
+
+    def stage(self, tensors: Mapping[str, Tensor]) -> StagedCopy | None:
+        """Copy those tensors of a checkpoint that a step changes. None if they must be written before the next step."""
+        changing = {name: tensor for name, tensor in tensors.items() if not name.startswith(("replica.", "ema"))}
+        device = self.flat.theta.device
+        if can_stage(device, sum(tensor.nbytes for tensor in changing.values())):
+            return StagedCopy(changing, device)
+        return None
 
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Like `checkpoint`, but only with θ and the EMA. A peer continues from it as from another peer's snapshot."""

@@ -30,6 +30,7 @@ from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import BlobStore
 from tests.cuda.stub import RTX_4090
 from tests.node.pipeline.records import peer_id
+from tests.node.virtual_swarm import VirtualCompute
 from tests.own_memory import watching_memory
 
 
@@ -51,7 +52,11 @@ def peak_and_estimate(folder: Path, *, is_on_disk: bool) -> tuple[int, float]:
         release_freed_memory()
         zeros = functools.partial(zeros_on_disk, folder=folder) if is_on_disk else zeros_in_memory
         state = FullModelLearner(
-            trainer, source=Mock(local_heldout=None), compute=Mock(), run=Mock(), zeros=zeros
+            trainer,
+            source=Mock(local_heldout=None),
+            compute=VirtualCompute(seconds_per_call=0.0),
+            run=Mock(),
+            zeros=zeros,
         ).state
         for round in (1, 2):
             own = state.end_round(round)

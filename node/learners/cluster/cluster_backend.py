@@ -43,6 +43,8 @@ class ClusterBackend:
     All methods may raise the errors of `Cluster.run`.
     """
 
+    gathers_state = True
+
     def __init__(self, manifest: Manifest, *, cluster: Cluster, store: BlobStore | None, recipe: Recipe) -> None:
         assert not recipe.noise
         assert not recipe.optimizations.bf16_weights

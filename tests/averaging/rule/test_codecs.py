@@ -42,3 +42,18 @@ def test_exact_weights_that_are_not_finite_are_ignored(bad: float, num_bad: int,
     assert own.average([update]).kind == kind
     assert torch.equal(own.theta[:256], before[:256])
     assert own.theta.isfinite().all()
+
+
+@pytest.mark.parametrize("codec", CODECS)
+def test_a_lone_peer_encodes_nothing_until_a_partner_needs_the_same_payload(codec: str) -> None:
+    usual, alone = new_replica(codec=codec), new_replica(codec=codec)
+    for round in range(3):
+        train_all([usual], round)
+        train_all([alone], round)
+        expected, update = usual.pack(round=round, tokens=1), alone.pack(round=round, tokens=1, is_alone=True)
+        assert torch.equal(alone.base, usual.base)
+        assert not any(update.payload)
+        update.fill_payload()
+        assert (bytes(update.payload), update.distance) == (bytes(expected.payload), expected.distance)
+        usual.apply(expected, [])
+        alone.apply(update, [])

@@ -126,7 +126,7 @@ class ScaleModel:
         """Patch this process for good."""
         for name in SCALED_BYTES:
             mock.patch(name, round(pkgutil.resolve_name(name) * self._byte_ratio)).start()
-        mock.patch("node.checkpoints.own_checkpoints.MAX_FULL_CHECKPOINT_WEIGHTS", 0).start()
+        mock.patch("node.checkpoints.own_checkpoints.Checkpoints._has_room_for_full", return_value=False).start()
         mock.patch("node.pipeline.steps.NUM_HELDOUT", 1).start()
         memory = self._estimate.offer
         patch(type(self._estimate), "stage_memory", lambda *_: memory)

@@ -11,7 +11,7 @@ from llm_node.cli.reports.estimate_report import data_warnings
 from model.data.batches import has_sequence
 from model.data.shards import ShardIndex
 from model.data.tokenizer import Tokenizer
-from node.data.batches import shard_windows
+from node.data.open_shards import shard_windows
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId

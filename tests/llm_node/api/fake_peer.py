@@ -26,6 +26,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec
+from tests.node.virtual_swarm import VirtualCompute
 from tests.protocol.samples import ORGANISER
 from tests.waiting import eventually_blocking
 
@@ -91,7 +92,9 @@ def fake_peer(initial: nn.Module, story: Story, *, has_loss: bool = False, lets_
 
     def main(channel: ScriptChannel) -> None:
         choice = Mock(run=Mock(manifest=manifest, is_over=lambda round: False))
-        learner = ScriptLearner(flat, frozen=frozen, channel=channel, choice=choice, compute=Mock())
+        learner = ScriptLearner(
+            flat, frozen=frozen, channel=channel, choice=choice, compute=VirtualCompute(seconds_per_call=0.0)
+        )
         learner._begin()
         if lets_train:
             channel.counters.may_train = True

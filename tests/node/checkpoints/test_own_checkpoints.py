@@ -49,13 +49,35 @@ async def test_a_state_is_saved_rarely_to_spare_the_disk_and_always_when_leaving
         assert recorded.names() == ["checkpoint_saved"] * num_saved
 
 
-def as_large_as_8b(monkeypatch: pytest.MonkeyPatch, num_weights: int) -> None:
+def as_large_as_8b(monkeypatch: pytest.MonkeyPatch, num_weights: int, *, has_room: bool = False) -> None:
     monkeypatch.setattr("node.checkpoints.own_checkpoints.BYTES_PER_S", BYTES_PER_S * num_weights / 8e9)
-    monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_FULL_CHECKPOINT_WEIGHTS", 0)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.SMALL_MODEL_WEIGHTS", 0)
+    if not has_room:
+        monkeypatch.setattr("node.checkpoints.own_checkpoints.MAX_FULL_BYTES_PER_WEIGHT", 1 << 60)
+
+
+@pytest.mark.parametrize("is_cluster_without_ram", [False, True])
+@virtual
+async def test_a_large_model_keeps_its_optimizer_over_a_pause_if_there_is_room(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_cluster_without_ram: bool
+) -> None:
+    learner = learner_of(run[0].manifest, run[1])
+    as_large_as_8b(monkeypatch, run[0].manifest.num_trained, has_room=True)
+    monkeypatch.setattr("node.checkpoints.own_checkpoints.free_memory_bytes", lambda: 0)
+    learner.gathers_state = is_cluster_without_ram
+    facts, compute = RunFacts(samples.manifest()), VirtualCompute(seconds_per_call=0.0)
+    checkpoints = Checkpoints(tmp_path, facts=facts, compute=compute, events=recording()[0])
+    has_optimizer = []
+    for final in (False, False, True):
+        step(learner, batches_of(run[0].manifest, run[1]))
+        await checkpoints.save(learner.state, final=final)
+        has_optimizer.append(any(name.startswith("optimizer.") for name in load_newest(tmp_path).tensors))
+        await asyncio.sleep(MAX_LOST_TRAINING_S)
+    assert has_optimizer == ([False] * 3 if is_cluster_without_ram else [True, False, True])
 
 
 @virtual
-async def test_a_large_model_saves_only_its_weights_and_their_ema_every_hour_and_when_leaving(
+async def test_without_room_a_large_model_saves_only_its_weights_and_their_ema_every_hour_and_when_leaving(
     run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manifest, store = run[0].manifest, run[1]

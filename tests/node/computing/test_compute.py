@@ -172,3 +172,37 @@ async def test_other_errors_of_torch_are_not_taken_for_a_lack_of_memory(compute:
     with pytest.raises(RuntimeError) as caught:
         await compute.run(torch.dot, torch.zeros(2), torch.zeros(3))
     assert caught.type is RuntimeError
+
+
+async def test_steps_go_on_beside_a_background_call_but_other_calls_keep_their_order(compute: ThreadCompute) -> None:
+    order, may_end = [], threading.Event()
+
+    def background() -> None:
+        order.append(("copy", compute.between_steps(threading.get_ident)))
+        assert may_end.wait(30.0)
+        order.append(("written", compute.is_beside_steps))
+
+    first = asyncio.create_task(compute.run(lambda: order.append(("before", threading.get_ident()))))
+    beside = asyncio.create_task(compute.run_beside_steps(background))
+    last = asyncio.create_task(compute.run(lambda: order.append(("after", compute.is_beside_steps))))
+    await first
+    thread, _ = await compute.timed(threading.get_ident)
+    assert not beside.done()
+    assert not last.done()
+    may_end.set()
+    await asyncio.gather(beside, last)
+    assert order == [("before", thread), ("copy", thread), ("written", True), ("after", False)]
+
+
+async def test_a_cancelled_background_call_still_ends_before_the_next_call(compute: ThreadCompute) -> None:
+    has_begun, may_end, order = threading.Event(), threading.Event(), []
+    beside = asyncio.create_task(
+        compute.run_beside_steps(lambda: (has_begun.set(), may_end.wait(30.0), order.append(1)))
+    )
+    assert await asyncio.to_thread(has_begun.wait, 30.0)
+    beside.cancel()
+    after = asyncio.create_task(compute.run(order.append, 2))
+    await compute.timed(int)
+    may_end.set()
+    await after
+    assert order == [1, 2]

@@ -16,7 +16,8 @@ import pytest
 import torch
 
 from model.data.shards import ShardIndex
-from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source, shard_windows
+from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source
+from node.data.open_shards import shard_windows
 from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
 from node.peer.language_model_workload import open_data
@@ -359,7 +360,8 @@ async def test_data_that_is_far_smaller_than_stated_does_not_block_the_event_loo
 
 @pytest.mark.slow
 @virtual
-async def test_open_shards_are_limited_by_their_size(tmp_path: Path) -> None:
+async def test_open_shards_are_limited_by_their_size(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("node.data.open_shards.free_memory_bytes", lambda: 0)
     shelf = Shelf(tmp_path)
     large = [(shelf.store.put(bytes(MAX_SHARD_BYTES - 2 * number)), 1000) for number in range(4)]
     async with sessions_of(shelf, tmp_path) as (session,):
@@ -398,3 +400,41 @@ async def test_a_batch_of_many_work_units_can_be_cancelled(tmp_path: Path) -> No
         reading = asyncio.create_task(source.next(1000))
         await asyncio.sleep(0.0)
         assert reading.cancel()
+
+
+@pytest.mark.parametrize("has_spare_ram", [True, False])
+@virtual
+async def test_each_shard_is_opened_once_in_an_epoch_if_ram_allows(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_spare_ram: bool
+) -> None:
+    opening = Mock(wraps=shard_windows)
+    monkeypatch.setattr("node.data.open_shards.shard_windows", opening)
+    monkeypatch.setattr("node.data.open_shards.OPEN_SHARDS_BYTES", 1)
+    monkeypatch.setattr("node.data.open_shards.free_memory_bytes", lambda: has_spare_ram << 40)
+    shelf = Shelf(tmp_path)
+    async with sessions_of(shelf, tmp_path, total_tokens=shelf.manifest.data.train_tokens) as (session,):
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+        used = [name for _ in range(EPOCH // 4) for name in names(await source.next(4))]
+        source.stop_downloads()
+    assert len(set(used)) == EPOCH
+    assert (opening.call_count == NUM_SHARDS) == has_spare_ram
+
+
+@virtual
+async def test_the_shards_of_the_next_step_are_opened_during_this_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opening = Mock(wraps=shard_windows)
+    monkeypatch.setattr("node.data.open_shards.shard_windows", opening)
+    shelf = Shelf(tmp_path)
+    shelf.have(*range(NUM_SHARDS))
+    async with sessions_of(shelf, tmp_path) as (session,):
+        source = ShardSource(shelf.supply, choice=choice_of(session), progress=session.progress)
+        await source.next(1)
+        for _ in range(40):
+            await asyncio.sleep(0.01)
+            num_opened = opening.call_count
+            await source.next(1)
+            assert opening.call_count == num_opened
+        source.stop_downloads()
+    assert opening.call_count == NUM_SHARDS

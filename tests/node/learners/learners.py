@@ -14,6 +14,7 @@ from model.training.device_backend import DeviceBackend
 from model.training.initial_model import initial_model
 from model.training.recipe import PLAIN_RECIPE, Recipe
 from model.training.trainer import FullModelTrainer, StepStats
+from node.computing.compute import Compute
 from node.learners.full_model_learner import FullModelLearner
 from node.pipeline.passes.forwarder import Uplink
 from node.pipeline.passes.stage_trainer import StageTrainer
@@ -22,17 +23,18 @@ from node.rounds.learner import Learner
 from protocol.blobs.store import BlobStore
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
+from tests.node.virtual_swarm import VirtualCompute
 
 
 def _no_source() -> Any:
     return Mock(spec=["state_dict"], state_dict=lambda: None, local_heldout=None, num_local_sequences=0)
 
 
-def learner_with(trainer: FullModelTrainer) -> FullModelLearner:
+def learner_with(trainer: FullModelTrainer, compute: Compute | None = None) -> FullModelLearner:
     return FullModelLearner(
         trainer,
         source=_no_source(),
-        compute=Mock(spec=["duty"], duty=1.0),
+        compute=compute or VirtualCompute(seconds_per_call=0.0),
         run=Mock(tokens_per_s=0.0, speed_fraction=1.0, round_s=60.0, expected_tokens=math.inf, must_rest=False),
     )
 
@@ -50,7 +52,7 @@ def stage_learner(
 ) -> StageLearner:
     return StageLearner(
         StageTrainer(manifest, initial_model(manifest, stage, store, recipe=recipe), recipe=recipe),
-        session=Mock(spec=["compute"]),
+        session=Mock(spec=["compute"], compute=VirtualCompute(seconds_per_call=0.0)),
         source=Mock(spec=["state_dict"], state_dict=dict),
         heldout=np.zeros(0, dtype=np.uint16),
         uplink=Uplink(),

@@ -15,6 +15,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError, UserError
 from protocol.run.kinds import CustomManifest
 from protocol.run.manifest import CustomSpec, InitialStateSpec
+from tests.node.virtual_swarm import VirtualCompute
 from tests.protocol.samples import virtual
 
 
@@ -36,7 +37,9 @@ def test_a_script_is_asked_for_weights_only_after_joining_and_is_warned_once_if_
 ) -> None:
     channel = Mock(window=torch.zeros_like(learner.flat.theta), counters=Mock(num_samples=0))
     choice = Mock(run=Mock(manifest=learner.manifest))
-    script = ScriptLearner(learner.flat, frozen="", channel=channel, choice=choice, compute=Mock())
+    script = ScriptLearner(
+        learner.flat, frozen="", channel=channel, choice=choice, compute=VirtualCompute(seconds_per_call=0.0)
+    )
     script.read_weights(slice(None))
     assert script.flat.theta.any()
     script._is_running = True
@@ -61,7 +64,9 @@ def test_a_script_gets_a_lower_factor_if_it_takes_many_steps_between_two_average
     counters = Counters(num_steps=num_steps, num_samples=32 * num_steps)
     channel = Mock(window=torch.zeros_like(learner.flat.theta), counters=counters)
     run = Mock(manifest=manifest, swarm=Mock(num_trainers=8), planned_fraction_done=0.0, time_fraction_of=lambda _: 0.0)
-    script = ScriptLearner(learner.flat, frozen="", channel=channel, choice=Mock(run=run), compute=Mock(duty=1.0))
+    script = ScriptLearner(
+        learner.flat, frozen="", channel=channel, choice=Mock(run=run), compute=VirtualCompute(seconds_per_call=0.0)
+    )
     script.state.replica.swarm_size.value = 8.0
     script._count_samples()
     script.state.end_round(1)

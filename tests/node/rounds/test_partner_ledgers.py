@@ -50,7 +50,12 @@ class ExchangingPeer:
         theta = torch.ones(NUM_WEIGHTS)
         flat = FlatWeights({"theta": theta.shape}, theta)
         self.state = TrainingState(
-            MagicMock(sample_loss=lambda *_: None), flat, num_slices=NUM_SLICES, sync=SyncSpec(), keeps_ema=False
+            MagicMock(sample_loss=lambda *_: None),
+            flat,
+            num_slices=NUM_SLICES,
+            sync=SyncSpec(),
+            keeps_ema=False,
+            compute=session.compute,
         )
         self.partners = Partners(
             self.state,

@@ -10,13 +10,16 @@ from model.training.flat_parameters import FlatWeights
 from node.rounds.training_state import TrainingState
 from protocol.identity import PeerId
 from protocol.run.manifest import SyncSpec
+from tests.node.virtual_swarm import VirtualCompute
 
 
 def state_with(variances: torch.Tensor, means: torch.Tensor) -> TrainingState:
     shapes = {"norm.running_mean": means.shape, "norm.running_var": variances.shape}
     flat = FlatWeights(shapes, torch.cat((torch.zeros_like(means), variances)), num_buffer_values=2 * len(means))
     learner = Mock(changing=lambda span: contextlib.nullcontext(), sample_loss=lambda span, values: None)
-    state = TrainingState(learner, flat, sync=SyncSpec(), num_slices=1, keeps_ema=False)
+    state = TrainingState(
+        learner, flat, sync=SyncSpec(), num_slices=1, keeps_ema=False, compute=VirtualCompute(seconds_per_call=0.0)
+    )
     flat.views(flat.theta)["norm.running_mean"].copy_(means)
     state.count_step(1)
     return state

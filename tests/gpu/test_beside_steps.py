@@ -1,0 +1,140 @@
+"""A GPU trains while its weights are averaged and saved, with the results of a GPU that waits."""
+
+import asyncio
+import contextlib
+import threading
+from collections import Counter
+from pathlib import Path
+from unittest import mock
+
+import pytest
+import torch
+
+from averaging.rule.slice import RemoteUpdate
+from model.formats.checkpoint import load_newest, save_checkpoint
+from node.checkpoints.own_checkpoints import Checkpoints
+from node.computing.compute import ThreadCompute
+from protocol.run.run_facts import RunFacts
+from tests.events import recording
+from tests.gpu.emulated.spec import GpuSpec
+from tests.gpu.gpu import Gpu
+from tests.gpu.learners import learner_on, train
+from tests.gpu.scenarios import in_own_process, on
+from tests.node.learners.learners import learner_with
+from tests.node.pipeline.records import peer_id
+from tests.node.runs import Run, changed, tiny_run
+
+pytestmark = [pytest.mark.net, pytest.mark.slow]
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
+    return tiny_run(tmp_path_factory.mktemp("run"))
+
+
+def threaded_learner(device: torch.device, run: Run):
+    return learner_with(learner_on(device, run).trainer, ThreadCompute())
+
+
+async def exchange_rounds(learners, run: Run, *, is_beside: bool) -> None:
+    """Each peer takes steps between packing and averaging."""
+    calls = [each.compute.run_beside_steps if is_beside else each.compute.run for each in learners]
+    for round in range(3):
+        updates = []
+        for number, (learner, call) in enumerate(zip(learners, calls, strict=True)):
+            train(learner, run, seed=10 * round + number)
+            updates.append(await call(learner.state.end_round, round + 1))
+            train(learner, run, seed=10 * round + number + 2)
+        for learner, call, own, other in zip(learners, calls, updates, reversed(updates), strict=True):
+            payload = memoryview(bytearray(other.payload))
+            partners = [RemoteUpdate(peer=peer_id(1), round=round, tokens=other.tokens, payload=payload)]
+            if round == 1:
+                await call(learner.state.add, own, partners)
+            assert (await call(learner.state.apply, own, partners)).kind in ("averaged", "clipped")
+
+
+@on(GpuSpec())
+@in_own_process
+def test_averaging_beside_the_steps_gives_the_same_weights(gpu: Gpu, run: Run) -> None:
+    for method in ("local-momentum", "diloco", "noloco"):
+        exact = changed(run, sync__outer_optimizer=method, sync__codec="fp32")
+        thetas = []
+        for is_beside in (False, True):
+            learners = [threaded_learner(gpu.device, exact) for _ in range(2)]
+            start = learners[0].flat.theta.cpu().clone()
+            asyncio.run(exchange_rounds(learners, exact, is_beside=is_beside))
+            thetas.append(learners[0].flat.theta.cpu())
+        assert torch.dist(*thetas) < 1e-3 * torch.dist(thetas[0], start), method
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_averaging_beside_the_steps_never_makes_the_compute_thread_wait(gpu: Gpu, run: Run) -> None:
+    counts = Counter()
+
+    def observe(activity) -> None:
+        if not (thread := threading.current_thread().name).startswith("Main"):
+            counts[thread.partition("_")[0], activity.kind] += 1
+
+    gpu.recorder.observers.append(observe)
+    asyncio.run(exchange_rounds([threaded_learner(gpu.device, run) for _ in range(2)], run, is_beside=False))
+    assert counts["compute", "sync"] >= 12
+    counts.clear()
+    asyncio.run(exchange_rounds([threaded_learner(gpu.device, run) for _ in range(2)], run, is_beside=True))
+    assert counts["compute", "sync"] == counts["background", "launch"] == 0
+    assert counts["compute", "to_host"] == 6  # once per round and peer
+
+
+@on(GpuSpec())
+@in_own_process
+def test_steps_during_packing_are_kept_and_count_for_the_next_round(gpu: Gpu, run: Run) -> None:
+    learner = threaded_learner(gpu.device, run)
+    state, seen = learner.state, {}
+    train(learner, run)
+    tokens, at_copy = state.tokens, learner.flat.theta.cpu().clone()
+
+    def go_on() -> None:
+        learner.compute.between_steps(train, learner, run, seed=1)
+        seen["theta"] = learner.flat.theta.cpu().clone()
+
+    update = asyncio.run(learner.compute.run_beside_steps(state.end_round, 1, on_copied=go_on))
+    assert torch.equal(state.replica.base, at_copy)
+    assert torch.equal(learner.flat.theta.cpu(), seen["theta"])
+    assert (update.tokens, state.round, state.steps_in_round) == (tokens, 1, 4)
+    assert state.replica.take_training(1).tokens == state.tokens - tokens > 0
+
+    learner.flat.theta[0] = torch.nan
+    asyncio.run(learner.compute.run_beside_steps(state.end_round, 2))
+    assert state.num_divergences == 1
+    assert torch.equal(learner.flat.theta.cpu(), at_copy)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_a_checkpoint_has_the_state_of_its_start_and_needs_no_spare_ram(gpu: Gpu, run: Run, tmp_path: Path) -> None:
+    for has_ram in (True, False):
+        learner, folder, threads = threaded_learner(gpu.device, run), tmp_path / str(has_ram), []
+        train(learner, run)
+        expected = {name: tensor.cpu().clone() for name, tensor in learner.state.checkpoint()[0].items()}
+        tokens = learner.state.tokens
+
+        def slow_disk(*arguments, learner=learner, threads=threads, **options) -> None:
+            threads.append(threading.current_thread().name.partition("_")[0])
+            if learner.compute.is_beside_steps:
+                learner.compute.between_steps(train, learner, run, seed=1)
+            save_checkpoint(*arguments, **options)
+
+        checkpoints = Checkpoints(
+            folder, facts=RunFacts(run[0].manifest), compute=learner.compute, events=recording()[0]
+        )
+        no_ram = mock.patch("node.computing.staging.free_memory_bytes", return_value=0)
+        with (
+            mock.patch("node.checkpoints.own_checkpoints.save_checkpoint", slow_disk),
+            contextlib.nullcontext() if has_ram else no_ram,
+        ):
+            assert learner.state.can_stage() == has_ram
+            assert asyncio.run(checkpoints.save(learner.state))
+        saved = load_newest(folder)
+        assert threads == ["background" if has_ram else "compute"]
+        assert (learner.state.tokens > tokens, saved.meta["tokens"]) == (has_ram, tokens)
+        torch.testing.assert_close(saved.tensors, expected, rtol=0, atol=0)
