@@ -8,7 +8,7 @@ from pathlib import Path
 from bootstrap.creation.new_run import with_initial_state
 from bootstrap.restarting.edited_manifest import check_unedited, describe_differences, forget_draft, is_draft
 from model.training.initial_model import model_shapes
-from node.data.shard_supply import listed_shards
+from node.data.shard_supply import take_run_files
 from node.storage.home import (
     Home,
     blobs_of,
@@ -18,10 +18,10 @@ from node.storage.home import (
 from node.storage.layout import RunFile
 from node.storage.private_files import copy_private_files, release_private_files
 from node.swarm.control_file import ControlFile
-from protocol.blobs.store import BlobDamagedError, BlobStore
+from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.helpers.state_files import read_state
-from protocol.identity import BlobId, Identity
+from protocol.identity import Identity
 from protocol.run.invitation_link import InvitationLink
 from protocol.run.manifest import Manifest
 from protocol.run.manifest_file import manifest_from_toml
@@ -134,18 +134,7 @@ def _warn_of_new_weights(home: Home, manifest: Manifest) -> None:
 
 def _take_prepared_blobs(home: Home, manifest: Manifest) -> None:
     """Add the blobs that `init` has made for this home's own manifest to the store of its run."""
-    prepared = BlobStore(home.prepared)
-    store = blobs_of(home.run(manifest.run_id))
-
-    def take(blob: BlobId) -> None:
-        with contextlib.suppress(BlobDamagedError):  # see blob_repair.py
-            store.take_from(prepared, blob)
-
-    for blob in map(BlobId, manifest.blobs):
-        take(blob)
-    if manifest.shard_index:
-        for shard in listed_shards(store, manifest.shard_index):
-            take(BlobId(shard))
+    take_run_files(blobs_of(home.run(manifest.run_id)), BlobStore(home.prepared), manifest)
 
 
 def _check_model(manifest: Manifest) -> None:

@@ -262,3 +262,17 @@ def listed_shards(store: BlobStore, index: BlobId) -> set[str]:
         if store.path(index).stat().st_size <= MAX_INDEX_BYTES:
             return {shard for shard, _ in ShardIndex.unpack(store.path(index).read_bytes()).entries}
     return set()
+
+
+def take_run_files(store: BlobStore, source: BlobStore, manifest: Manifest, *, with_shards: bool = True) -> None:
+    """Add a run's files from another store on this machine, as hard links if possible. The node that uses them reports
+    damaged ones."""
+
+    def take(blobs: Iterable[str]) -> None:
+        for blob in blobs:
+            with suppress(BlobDamagedError):
+                store.take_from(source, BlobId(blob))
+
+    take(manifest.blobs)
+    if with_shards and manifest.shard_index:
+        take(listed_shards(store, manifest.shard_index))

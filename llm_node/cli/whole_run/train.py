@@ -44,6 +44,7 @@ from llm_node.results.trained_model import TrainedModel, load_trained
 from node.computing.compute import release_freed_memory
 from node.computing.device_choice import usable_device
 from node.data.disk_estimate import checkpoints_bytes
+from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes, take_run_files
 from node.events import NodeEvent
 from node.peer.little_change import LAST_WEIGHTS_HINT, worse_model_warning
 from node.peer.options import PeerOptions
@@ -54,10 +55,9 @@ from node.storage.home import Home, blobs_of, keep_manifest, kept_manifest, peer
 from node.storage.layout import RunFile
 from node.swarm.control_file import ControlFile
 from node.units import duration
-from protocol.blobs.store import BlobDamagedError
 from protocol.errors import UserError
 from protocol.helpers.routine_lines import Routine, routine_if
-from protocol.identity import BlobId, Identity
+from protocol.identity import Identity
 from protocol.libp2p.addresses import on_this_machine
 from protocol.libp2p.process import DaemonConfig
 from protocol.run.invitation_link import join_template
@@ -214,9 +214,8 @@ class LocalRun:
         """
         home = Home.at(peer_home(self._folder).root)
         store = blobs_of(home.run(self.manifest.run_id))
-        for blob in self.manifest.blobs:  # hard links, instead of a second copy of the base model
-            with contextlib.suppress(BlobDamagedError):  # the peer reports it
-                store.take_from(blobs_of(self._folder), BlobId(blob))
+        keeps_all_shards = stored_shards_bytes(self.manifest) < MAX_STORED_BYTES
+        take_run_files(store, blobs_of(self._folder), self.manifest, with_shards=keeps_all_shards)
         config = DaemonConfig(
             initial_peers=[
                 *on_this_machine(self._hosting.listen, self.manifest.organiser),
