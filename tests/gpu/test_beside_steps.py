@@ -14,6 +14,7 @@ from averaging.rule.slice import RemoteUpdate
 from model.formats.checkpoint import load_newest, save_checkpoint
 from node.checkpoints.own_checkpoints import Checkpoints
 from node.computing.compute import ThreadCompute
+from node.learners.full_model_learner import FullModelLearner
 from protocol.run.run_facts import RunFacts
 from tests.events import recording
 from tests.gpu.emulated.spec import GpuSpec
@@ -71,6 +72,7 @@ def test_averaging_beside_the_steps_gives_the_same_weights(gpu: Gpu, run: Run) -
 @in_own_process
 def test_averaging_beside_the_steps_never_makes_the_compute_thread_wait(gpu: Gpu, run: Run) -> None:
     counts = Counter()
+    mock.patch.object(FullModelLearner, "sample_loss", return_value=None).start()  # checks only unusual partners
 
     def observe(activity) -> None:
         if not (thread := threading.current_thread().name).startswith("Main"):

@@ -132,10 +132,10 @@ async def test_what_a_partner_trains_after_packing_does_not_count(
             ledger.merge(state)
         return set(filter(ledger.is_marked, range(ledger.units.total)))
 
-    def note_ledger(state: TrainingState, next_round: int) -> Update:
+    def note_ledger(state: TrainingState, next_round: int, **options: Any) -> Update:
         if (learner := swarm.peers["b"].learner) is not None and state is learner.state:
             packed.append(trained("b").state)
-        return end_round(state, next_round)
+        return end_round(state, next_round, **options)
 
     async def refresh_slowly(directory: StageDirectory, **options: Any) -> Any:
         """This delays the exchange, and new records arrive meanwhile."""
