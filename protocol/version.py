@@ -13,7 +13,7 @@ STORED_FORMAT: Final = 28
 """The format of manifests, checkpoints and all other files in a home. A run keeps the number in its manifest for ever."""
 OLDEST_STORED_FORMAT: Final = 22
 """From this format on, all runs can be opened (node/storage/migrations.py). This number never rises."""
-WIRE_FORMAT: Final = 27
+WIRE_FORMAT: Final = 28
 """The format of the messages between nodes. Nodes with different numbers do not work together."""
 WIRE_FORMAT_SINCE = "0.2.0"
 """The first version with this WIRE_FORMAT. A bootstrap node demands it, so older nodes leave and ask for an upgrade."""
