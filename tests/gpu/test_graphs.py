@@ -31,6 +31,7 @@ from tests.gpu.learners import CPU, learner_on, learner_with, loss_of, recipe_fo
 from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.data.packed import as_batch, conversations
+from tests.model.training.pairs import batch_of, chat_model, dpo_run, polite_pairs
 from tests.node.learners.learners import backend_of, batches_of, weights_of
 from tests.node.pretrained import run_from
 from tests.node.runs import Run, changed, tiny_run
@@ -115,6 +116,30 @@ def test_a_step_never_waits_and_reports_the_one_before_it(gpu: Gpu, tmp_path: Pa
         assert stats.device_s > 0
         (expected,) = on_cpu.train(chats(number))
     assert (gpu.meter.num_launches - num_launches < 30) == replays
+
+
+@on(WITH_FLASH, real=False)
+@in_own_process
+def test_steps_with_dpo_are_replayed_and_never_wait_even_for_new_pairs(gpu: Gpu, tmp_path: Path) -> None:
+    run = dpo_run(tmp_path, chat_model(tmp_path / "model"))
+    learner, on_cpu = replaying(gpu, run), learner_on(CPU, run)
+    backend_of(learner).flat.theta.copy_(backend_of(on_cpu).flat.theta.normal_(std=0.1))
+    vars(step_results)["perf_counter"] = lambda: 0.0  # the emulated GPU computes on the host
+    pairs = polite_pairs(200)[100:]
+    first, *batches = (batch_of(run, pairs[start : start + 4]) for start in (0, 4, 8, 0))
+    list(learner.train(first))  # checks the kernels
+    (expected,) = on_cpu.train(first)
+    for batch in batches:
+        num_syncs = gpu.meter.num_syncs
+        (stats,) = learner.train(batch)
+        assert gpu.meter.num_syncs == num_syncs
+        assert stats is not None
+        assert expected is not None
+        assert stats.loss == pytest.approx(expected.loss, abs=0.005)
+        assert stats.gradient_norm == pytest.approx(expected.gradient_norm, rel=0.05)
+        (expected,) = on_cpu.train(batch)
+    assert backend_of(learner).graphs.num_replays == 2 * len(batches)
+    assert loss_of(learner) == pytest.approx(loss_of(on_cpu), abs=0.005)
 
 
 @on(GpuSpec(), real=False)

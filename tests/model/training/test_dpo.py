@@ -7,15 +7,10 @@ from unittest import mock
 
 import pytest
 import torch
-from torch._subclasses.fake_tensor import FakeTensorMode
 
-from model.architectures.layers.loss import HeadInput
 from model.data.pairs import as_conversations
-from model.data.planning import Layout, plan_batch
 from model.training import dpo
 from model.training.device_backend import DeviceBackend
-from model.training.mixed_precision import MixedPrecision
-from model.training.recipe import PLAIN_RECIPE
 from tests.model.architectures.wrapped.families import trials_in_this_process
 from tests.model.training.pairs import batch_of, chat_model, dpo_run, ours_and_trl, polite_pairs, with_adapters
 from tests.node.runs import Run
@@ -73,24 +68,3 @@ def test_the_prompt_of_a_pair_is_computed_once(run: Run) -> None:
     batch = DeviceBackend(run[0].manifest, store=run[1]).model.plan(conversations)
     assert batch.positions is not None
     assert int((batch.positions == 10).sum()) == 1
-
-
-def test_a_batch_with_fixed_shapes_has_the_same_loss_and_reads_no_value_of_the_device(run: Run) -> None:
-    manifest = run[0].manifest
-    backend = DeviceBackend(manifest, store=run[1])
-    model = backend.model
-    mixed = MixedPrecision(model.device, PLAIN_RECIPE.precision)
-    objective = dpo.Dpo(manifest, model, mixed=mixed, in_parts=lambda work, sequences: [work(sequences)])
-    backend.flat.theta.normal_(std=0.1)
-    conversations = objective.begin_step(sequences := batch_of(run, PAIRS))
-    batch = objective.plan(plan_batch(conversations, Layout(has_fixed_shapes=True)), conversations)
-    assert (batch.targets < 0).any()
-    loss = model.summed_loss(batch.with_values(batch.values()), objective.summed_loss)
-    assert loss.item() == pytest.approx(backend.loss([sequences]).nats, abs=1e-4)
-
-    values = batch.values()
-    with FakeTensorMode(allow_non_fake_inputs=True) as fake:  # reading a value raises an error
-        hidden = torch.empty(len(batch.targets), 32, requires_grad=True)
-        on_device = batch.with_values(fake.from_tensor(values))
-        torch.autograd.backward(objective.summed_loss(HeadInput(hidden, torch.empty(320, 32)), on_device))
-    assert hidden.grad is not None

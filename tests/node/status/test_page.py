@@ -492,6 +492,18 @@ async def test_the_loss_of_a_run_that_memorizes_is_not_called_held_out(
         assert "unseen" not in await page.locator("body").inner_text()
 
 
+async def test_a_run_with_dpo_shows_its_accuracy_on_pairs(browser: BrowserContext, full: StatusDocument) -> None:
+    document = full
+    async with opened(browser, lambda: document) as page:
+        await expect(page.locator("#accuracy-key")).to_be_hidden()
+        swarm = replaced(full.swarm, heldout_accuracy=0.75)
+        document = replaced(full, run=replaced(full.run, has_dpo=True), swarm=swarm)
+        await expect(page.locator("#heldout-label")).to_have_text("On unseen pairs")
+        await expect(page.locator("#accuracy")).to_be_visible()
+        await expect(page.locator("#accuracy")).to_have_text("75 %")
+        await check_fit(page, "dpo")
+
+
 async def test_each_site_is_listed_with_its_epochs_and_losses(browser: BrowserContext, full: StatusDocument) -> None:
     site = SiteStatus(name="<b>ward</b>", data_tokens=900, epochs=0.5, first_loss=3.0, loss=None, problem="Site x.")
     document = replaced(full, sites=[site, replaced(site, name="lab", loss=1.0, loss_age_s=180.0, problem="")])
