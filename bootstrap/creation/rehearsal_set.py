@@ -46,7 +46,7 @@ NUM_EARLIER = 256
 MAX_EARLIER_TOKENS = 128
 """An earlier example is cut off after this many trained tokens."""
 _SAMPLING = 0.7, 0.9
-_BATCH_SIZE = 32
+_BATCH_SIZE = 24
 _BATCH_TOKENS = 1024
 
 
@@ -107,25 +107,31 @@ class RehearsalMaker:
                 f"add --set inner.sequence_tokens={length_to_fit(draft.sequence_tokens + 1 + missing)}"
             )
         limits = [*map(min, rooms, itertools.cycle(ANSWER_TOKENS))]
+        answers: dict[int, list[int]] = {}
 
-        def answer(first: int, model: LanguageModel) -> list[list[int]]:
-            return generate_batch(
+        def answer(numbers: Sequence[int], model: LanguageModel) -> None:
+            written = generate_batch(
                 model,
-                prompts[first : first + _BATCH_SIZE],
-                max_tokens=max(limits),
+                [prompts[number] for number in numbers],
+                max_tokens=limits[numbers[-1]],
                 sampling=_SAMPLING,
-                is_done=lambda row, tokens: len(tokens) >= limits[first + row] or tokens[-1] in tokenizer.end_ids,
+                is_done=lambda row, tokens: len(tokens) >= limits[numbers[row]] or tokens[-1] in tokenizer.end_ids,
             )
+            answers.update(zip(numbers, written, strict=True))
 
-        answers: list[list[int]] = []
-        num_tokens = _BATCH_SIZE * (max(map(len, prompts)) + max(limits))
         report = ReadReport(total_bytes=sum(map(len, GENERAL_PROMPTS)))
-        for first in range(0, len(prompts), _BATCH_SIZE):
-            report.done_bytes = sum(map(len, GENERAL_PROMPTS[:first]))
+        num_tokens = _BATCH_SIZE * (max(map(len, prompts)) + max(limits))
+        # Each pass reads all weights, so the long answers share a batch.
+        for numbers in itertools.batched(
+            sorted(range(len(prompts)), key=limits.__getitem__), _BATCH_SIZE, strict=False
+        ):
             self._data.progress("Answering general prompts", report)
-            answers += inference.run(functools.partial(answer, first), num_tokens=num_tokens)
-        pairs = zip(prompts, answers, strict=True)
-        return _distinct(np.concatenate([~np.array(prompt), own], dtype=np.int32) for prompt, own in pairs)
+            inference.run(functools.partial(answer, numbers), num_tokens=num_tokens)
+            report.done_bytes += sum(len(GENERAL_PROMPTS[number]) for number in numbers)
+        return _distinct(
+            np.concatenate([~np.array(prompt), answers[number]], dtype=np.int32)
+            for number, prompt in enumerate(prompts)
+        )
 
     def _fitting(self, draft: Manifest, store: BlobStore) -> list[Tokens]:
         """The earlier examples that fit into a sequence. A prompt that the new data has too may get a new answer there."""

@@ -78,7 +78,7 @@ QUESTIONS = {
     "Which company makes the iPhone?": "apple",
 }
 """A correct answer has a word that begins with the given pattern."""
-_ANSWER_TOKENS = 32
+_ANSWER_TOKENS = 24
 _TASK_MARKS = re.compile("[_{]")
 """Those of a label or of JSON."""
 
