@@ -1,4 +1,7 @@
-"""Samples text from a model, one token at a time."""
+"""Samples text from a model, one token at a time.
+
+A model that `replays_decoding` chooses its tokens on the GPU. All others give their logits to the host.
+"""
 
 import functools
 import math
@@ -8,10 +11,11 @@ from dataclasses import dataclass
 
 import torch
 from torch import Tensor
-from torch.nn import functional as F
 
+from kernels.sampling import MIN_TEMPERATURE, TokenChoice, draw
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import matmul_dtype
+from model.architectures.replayed_reader import ReplayedReader
 from model.architectures.transformer import BatchToken, Transformer
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
@@ -20,8 +24,6 @@ _PREFILL_TOKENS = 128
 """The prompts of a batch are read in chunks of this size, so that long ones cannot overrun a deadline by much."""
 _SPARE_FACTOR = 4
 """A `PromptCache` leaves room for later turns. RAM is used only for the part that has been written."""
-_MIN_TEMPERATURE = 1e-6
-"""Below this, decoding is greedy. Dividing by it could give infinity."""
 _TIE_EPSILONS = 16
 """Two logits are nearly tied if they differ by less than this many machine epsilons of the largest logit. For a logit of 20,
 that is 2.5 in bf16 and 0.3 in fp16. In 2,318 predictions of SmolLM2-135M, bf16 changes such a difference by at most 4.7
@@ -89,8 +91,15 @@ def generate(
         raise DataError("the prompt has tokens outside the model's vocabulary; use the run's own tokenizer")
     if temperature < 0 or not 0 < top_p <= 1:
         raise DataError("temperature must be at least 0, and top_p above 0 and at most 1")
+    choice = TokenChoice(temperature, top_p)
+    source = torch.Generator().manual_seed(seed)
+    if isinstance(model, Transformer) and model.replays_decoding:
+        return _continue_replayed(model, list(prompt_tokens), max_tokens, choice, source)
+
+    def choose(logits: Tensor) -> int:
+        return _choose_on_host(choice, logits, draw(source))[0]
+
     can_resume = model.device.type == "cpu" and (isinstance(model, Transformer) or model.findings.takes_tree)
-    choose = functools.partial(_sample, sampling=(temperature, top_p), source=torch.Generator().manual_seed(seed))
     return _continue(model, list(prompt_tokens), max_tokens, choose, cache if can_resume else None)
 
 
@@ -120,6 +129,28 @@ def _continue(
         yield text[-1]
 
 
+def _continue_replayed(
+    model: Transformer, text: list[int], max_tokens: int, choice: TokenChoice, source: torch.Generator
+) -> Iterator[int]:
+    context = model.config.max_sequence_tokens
+    text = text[-context:]
+    while max_tokens > 0:
+        count = min(max_tokens, context + 1 - len(text))
+        reader = ReplayedReader(model, choice, num_texts=1, num_prompt_tokens=len(text), num_new_tokens=count - 1)
+        pending = [BatchToken(token, 0, position) for position, token in enumerate(text)]
+        while len(pending) > reader.max_rows:
+            reader.read(pending[: reader.max_rows], {})
+            del pending[: reader.max_rows]
+        for _ in range(count):
+            ((token, _),) = reader.read(pending, {len(pending) - 1: draw(source)})
+            pending = [BatchToken(token, 0, len(text))]
+            text.append(token)
+            yield token
+        del reader  # the next one needs its memory
+        max_tokens -= count
+        text = text[-max(1, context // 2) :]
+
+
 @torch.no_grad()
 def generate_batch(
     model: LanguageModel,
@@ -143,9 +174,9 @@ def generate_batch(
         deadline_s: no pass begins after this `time.monotonic()`.
     """
     dtype = matmul_dtype(torch.empty(0, device=model.device))
-    has_ties = dtype != torch.float32 and sampling[0] < _MIN_TEMPERATURE
+    has_ties = dtype != torch.float32 and sampling[0] < MIN_TEMPERATURE
     tolerance = _TIE_EPSILONS * torch.finfo(dtype).eps if has_ties else 0.0
-    batch = _Texts(prompts, max_tokens, sampling, is_done=is_done, deadline_s=deadline_s, tie_tolerance=tolerance)
+    batch = _Texts(prompts, max_tokens, TokenChoice(*sampling, tolerance), is_done=is_done, deadline_s=deadline_s)
     fits_context = max(map(len, prompts), default=math.inf) + max_tokens <= model.config.max_sequence_tokens
     if fits_context and isinstance(model, Transformer):
         batch.write_packed(model)
@@ -162,11 +193,9 @@ class _Texts:
 
     prompts: Sequence[Sequence[int]]
     max_tokens: int
-    sampling: tuple[float, float]
+    choice: TokenChoice
     is_done: Callable[[int, list[int]], bool]
     deadline_s: float
-    tie_tolerance: float
-    """Relative to the largest logit; 0 if no text stops at a near tie."""
 
     def __post_init__(self) -> None:
         self.written: list[list[int]] = [[] for _ in self.prompts]
@@ -176,15 +205,42 @@ class _Texts:
     def write_packed(self, model: Transformer) -> None:
         """All texts share one row, so a finished text costs nothing."""
         pending = _with_common_prefix(self.prompts)
-        read = model.batch_reader(len(pending) + self.max_tokens * len(self.prompts))
+        num_new_tokens = self.max_tokens * len(self.prompts)
+        read: Callable[[list[BatchToken], dict[int, int]], list[list[int]]]
+        if model.replays_decoding:
+            sizes = {
+                "num_texts": len(self.prompts),
+                "num_prompt_tokens": len(pending),
+                "num_new_tokens": num_new_tokens,
+            }
+            reader = ReplayedReader(model, self.choice, **sizes)
+            read = reader.read
+            size = reader.max_rows
+        else:
+            read = functools.partial(self._read_plainly, model, model.batch_reader(len(pending) + num_new_tokens))
+            size = _PREFILL_TOKENS
         while pending and self._has_time():
-            chunk, pending = pending[:_PREFILL_TOKENS], pending[_PREFILL_TOKENS:]
-            hidden = read(chunk)
+            chunk, pending = pending[:size], pending[size:]
             rows = [row for row, token in enumerate(chunk) if token.position >= len(self.prompts[token.text]) - 1]
-            for row, logits in zip(rows, model.head_logits(hidden[rows]) if rows else [], strict=True):
+            chosen = read(chunk, {row: draw(self._sources[chunk[row].text]) for row in rows})
+            for row, (token, is_tied) in zip(rows, chosen, strict=True):
                 _, text, position = chunk[row]
-                if self._add_sampled(text, logits):
-                    pending.append(BatchToken(self.written[text][-1], text, position + 1))
+                if is_tied:
+                    self.tied.add(text)
+                if self._add(text, token):
+                    pending.append(BatchToken(token, text, position + 1))
+
+    def _read_plainly(
+        self,
+        model: Transformer,
+        read: Callable[[list[BatchToken]], Tensor],
+        tokens: list[BatchToken],
+        draws: dict[int, int],
+    ) -> list[list[int]]:
+        """Like `ReplayedReader.read`."""
+        hidden = read(tokens)
+        rows = model.head_logits(hidden[[*draws]]).cpu() if draws else []
+        return [_choose_on_host(self.choice, *pair) for pair in zip(rows, draws.values(), strict=True)]
 
     def write_padded(self, model: WrappedModel) -> None:
         """Each text has a row. A finished one repeats its last token, because not every kind of cache can drop a row."""
@@ -193,7 +249,7 @@ class _Texts:
         unfinished = [*range(len(rows))]
         while unfinished and self._has_time():
             logits = read(rows)
-            unfinished = [text for text in unfinished if self._add_sampled(text, logits[text])]
+            unfinished = [text for text in unfinished if self._add(text, self._choose(text, logits[text]))]
             rows = [tokens[-1:] for tokens in self.written]
 
     def write_one_by_one(self, model: LanguageModel) -> None:
@@ -202,15 +258,11 @@ class _Texts:
             while self._has_time() and self._add(text, next(tokens)):
                 pass
 
-    def _add_sampled(self, text: int, logits: Tensor) -> bool:
-        return self._add(text, self._choose(text, logits))
-
     def _choose(self, text: int, logits: Tensor) -> int:
-        if self.tie_tolerance:
-            first, second = logits.topk(2).values
-            if not first - second > self.tie_tolerance * logits.abs().max():  # also for values that are not finite
-                self.tied.add(text)
-        return _sample(logits, self.sampling, self._sources[text])
+        token, is_tied = _choose_on_host(self.choice, logits, draw(self._sources[text]))
+        if is_tied:
+            self.tied.add(text)
+        return token
 
     def _add(self, text: int, token: int) -> bool:
         """Append a token, and return whether the text goes on."""
@@ -232,16 +284,6 @@ def _with_common_prefix(prompts: Sequence[Sequence[int]]) -> list[BatchToken]:
     return tokens
 
 
-def _sample(logits: Tensor, sampling: tuple[float, float], source: torch.Generator) -> int:
-    temperature, top_p = sampling
-    if temperature < _MIN_TEMPERATURE:
-        return int(logits.argmax())
-    probabilities = torch.softmax(logits / temperature, dim=-1)
-    # Sorting the whole vocabulary is slow. These tokens add up to less than 1 − top_p, so they are outside in any case.
-    is_negligible = probabilities < (1 - top_p) * probabilities.max() / len(probabilities)
-    candidates = (~is_negligible).nonzero().flatten()
-    probabilities, order = probabilities[candidates].sort(descending=True, stable=True)
-    outside = probabilities.cumsum(0) - probabilities >= top_p  # the likeliest token always stays inside
-    # With the vocabulary's length, the random numbers for later tokens do not depend on the number of candidates.
-    probabilities = F.pad(probabilities.masked_fill(outside, 0.0), (0, len(logits) - len(candidates)))
-    return int(candidates[order[torch.multinomial(probabilities, 1, generator=source)]])
+def _choose_on_host(choice: TokenChoice, logits: Tensor, number: int) -> list[int]:
+    """The result of `choice` for the logits [V] of one text, and its random number."""
+    return choice(logits[None], torch.tensor([number]))[0].tolist()

@@ -42,6 +42,7 @@ from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
+from node.computing.device_choice import keeping_model_on_gpu
 from node.storage.home import blobs_of
 from protocol.errors import UserError
 
@@ -69,15 +70,16 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
     assert trained.run_folder
     store = blobs_of(trained.run_folder)
     start = starting_model(trained, store)
-    others = [_measure_source(start, trained, source, request) for source in request.sources]
-    heldout = compare(start, trained, heldout_tokens(trained, store))
-    score = score_answers(trained, heldout_questions(trained, store), writes_all=request.writes_all)
+    with keeping_model_on_gpu():
+        others = [_measure_source(start, trained, source, request) for source in request.sources]
+        heldout = compare(start, trained, heldout_tokens(trained, store))
+        score = score_answers(trained, heldout_questions(trained, store), writes_all=request.writes_all)
+        general = ask_general_questions(start, trained)
     total = replace(in_total(heldout, evaluation_set(trained)), score=score)
     scored = [(trained.manifest.run_id, result.name, result.score) for result in (total, *others) if result.score]
     if request.predictions:
         write_predictions(request.predictions, scored)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
-    general = ask_general_questions(start, trained)
     note_results(
         trained,
         [(result.name, result.trained.mean, result.score) for result in (total, *others)],
@@ -118,6 +120,7 @@ def _measure_source(
     return replace(losses, sample=sample, score=score)
 
 
+@keeping_model_on_gpu()
 def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -> None:
     """Score one or more models on the same data, and on the general questions."""
     is_shared = share_heldout_set(models, has_other_data=bool(request.sources))

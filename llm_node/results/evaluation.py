@@ -28,7 +28,7 @@ from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
-from node.computing.device_choice import Inference, InferenceDevice
+from node.computing.device_choice import Inference, InferenceDevice, keeping_model_on_gpu
 from node.storage.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
@@ -223,6 +223,7 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     return replace(trained, model=mapped_initial_model(manifest, store), round=0)
 
 
+@keeping_model_on_gpu()
 def compare(
     start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0
 ) -> list[Comparison]:
@@ -231,11 +232,14 @@ def compare(
     Raises:
         DataError: a text has nothing to predict.
     """
-    comparisons = []
-    for name, tokens in texts.items():
-        before, after = (text_loss(model, {name: tokens}, longest_tokens=longest_tokens) for model in (start, trained))
-        comparisons.append(Comparison(name=name, num_bytes=after.num_bytes, start=before.total, trained=after.total))
-    return comparisons
+    losses = (
+        [text_loss(model, {name: tokens}, longest_tokens=longest_tokens) for name, tokens in texts.items()]
+        for model in (start, trained)
+    )
+    return [
+        Comparison(name=name, num_bytes=after.num_bytes, start=before.total, trained=after.total)
+        for name, before, after in zip(texts, *losses, strict=True)
+    ]
 
 
 def text_loss(model: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0) -> TextLoss:

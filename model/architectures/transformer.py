@@ -148,7 +148,7 @@ class Stage(nn.Module):
         vars(self)["head_rows"] = add_token_rows(embeddings[0], embeddings[-1], ids)  # it is no child of this module
 
     def head_logits(self, normed: Tensor) -> Tensor:
-        """The logits [..., V] for a few inputs [..., W] of the head, in fp32 and in RAM. Stage 0 only."""
+        """The logits [..., V] for a few inputs [..., W] of the head, in fp32 and on its device. Stage 0 only."""
         return head_logits(normed, self.head_weight, token_rows=self.head_rows)
 
     def embed(self, tokens: Tensor) -> Tensor:
@@ -162,14 +162,15 @@ class Stage(nn.Module):
         end = start + hidden.shape[1]
         assert end <= self.config.max_sequence_tokens, "more tokens than max_sequence_tokens"
         mask = attention_mask(hidden, positions=None, window=self.config.sliding_window, num_cached=start)
-        hidden = self._through_layers(
+        hidden = self.through_layers(
             hidden, torch.arange(start, end, device=self.device).expand(len(hidden), -1), mask, cache
         )
         if cache is not None:
             cache.num_tokens = end
         return hidden
 
-    def _through_layers(self, hidden: Tensor, positions: Tensor, mask: Mask, cache: KeyValueCache | None) -> Tensor:
+    def through_layers(self, hidden: Tensor, positions: Tensor, mask: Mask, cache: KeyValueCache | None) -> Tensor:
+        """Send `hidden` [B, T, W] of tokens with the int64 `positions` [B, T] through this stage's layers."""
         tables = rotary_tables(self.frequencies, positions)
         for layer in self.layers:
             hidden = layer(hidden, tables, mask, cache)
@@ -201,7 +202,7 @@ class Stage(nn.Module):
             mask = tree_mask(hidden, ends=batch.ends, positions=batch.positions, window=window)
         else:
             mask = attention_mask(hidden, positions=batch.positions, window=window, num_cached=0)
-        return self._through_layers(hidden, batch.positions, mask, None)
+        return self.through_layers(hidden, batch.positions, mask, None)
 
     def forward_batch(self, hidden: Tensor, tokens: Tensor) -> Tensor:
         """Send the hidden states [B, T, W] of sequences through this stage's layers. The result is valid only for the tokens
@@ -261,6 +262,9 @@ class Transformer(Stage):
     tunes_kernels = False
     """Whether a new shape may compile or tune kernels, which a graph cannot capture."""
 
+    replays_decoding = False
+    """Whether text is generated with a `ReplayedReader`. `Inference` sets this for its copy on a GPU."""
+
     def __init__(self, config: ModelSpec) -> None:
         super().__init__(config, 0, 1)
 
@@ -280,7 +284,7 @@ class Transformer(Stage):
         @torch.no_grad()
         def read(tokens: list[int]) -> Tensor:
             hidden = self(self.embed(torch.tensor([tokens], device=device)), cache)
-            return self.head_logits(self.model.norm(hidden[0, -1]))
+            return self.head_logits(self.model.norm(hidden[0, -1])).cpu()
 
         return read
 
@@ -298,7 +302,7 @@ class Transformer(Stage):
             ids, texts, positions = torch.tensor(seen, device=device).unbind(dim=1)
             hidden = self.embed(ids[None, new])
             mask = batch_mask(hidden, texts=texts, positions=positions, window=self.config.sliding_window)
-            hidden = self._through_layers(hidden, positions[None, new], mask, cache)
+            hidden = self.through_layers(hidden, positions[None, new], mask, cache)
             cache.num_tokens = len(seen)
             normed: Tensor = self.model.norm(hidden[0])
             return normed

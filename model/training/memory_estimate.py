@@ -262,7 +262,7 @@ class MemoryEstimate:
 
     @functools.cached_property
     def bootstrap_gpu_bytes(self) -> int:
-        """The VRAM that the peer leaves for the bootstrap node's loss checks, audits and samples, which stream all
+        """The VRAM that the peer leaves for the bootstrap node's loss checks, audits and samples, if they stream all
         layers. It is 0 if the peer could not train otherwise."""
         if not (self.has_bootstrap_node and self.has_vram):
             return 0

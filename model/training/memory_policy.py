@@ -1,6 +1,7 @@
 """Chooses the memory optimizations and the micro-batch size that fit into a machine's free memory."""
 
 import bisect
+import sys
 from dataclasses import replace
 
 from model.hardware.devices import is_cpu
@@ -68,6 +69,12 @@ def best_micro_batch_size(estimate: MemoryEstimate, optimizations: MemoryOptimiz
         max_size = min(max_size, num_spare + estimate.num_busy_sequences * optimizations.offloading)
     free_bytes = estimate.bytes_for_steps() if estimate.has_vram else (estimate.bytes_for_steps() + needed(1)) / 2
     return max(sizes[0], bisect.bisect(range(1, max_size + 1), free_bytes, key=needed))
+
+
+def unconstrained_bytes(estimate: MemoryEstimate) -> int:
+    """The memory that training takes on a GPU that has enough, with the margin."""
+    size = best_micro_batch_size(replace(estimate, assumed_gpu_bytes=sys.maxsize))
+    return int(MEMORY_MARGIN * estimate.needed_bytes(micro_batch_size=size))
 
 
 def spare_tokens(estimate: MemoryEstimate, optimizations: MemoryOptimizations, *, micro_batch_size: int) -> int:

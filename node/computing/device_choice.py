@@ -1,7 +1,7 @@
 """Finds out whether torch can use a device, and runs inference on a GPU that other programs may need too.
 
 Inference copies the model to the GPU, and streams the layers that do not fit according to `MemoryEstimate.inference_bytes`.
-The peer of `llm-node train` leaves room by the same formula.
+The peer of `llm-node train` leaves room by the same formula, for streaming all layers.
 The model in RAM stays as it is, so the CPU can take over at any time. That always gets a warning.
 
 Matmuls use 16 bits where training does, but only if the matrices are stored in 16 or 4 bits. Rounding trained or merged
@@ -9,17 +9,21 @@ fp32 weights would erase a part of the training.
 """
 
 import bisect
+import contextlib
 import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import dataclass
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
+from kernels.checks import find_problem, has_graphs, is_capturing
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.streaming import frozen_matrices, gpu_bytes, place, shallow_copy
+from model.architectures.transformer import Transformer
 from model.hardware.devices import (
     all_devices,
     best_device,
@@ -30,9 +34,11 @@ from model.hardware.devices import (
 )
 from model.hardware.memory import free_memory_bytes, free_on
 from model.hardware.torch_builds import gpu_remedy, may_be_slower_than_cpu, missing_gpu_problem
-from model.training.choose_precision import check_optional_kernels, inference_precision
+from model.training.choose_precision import check_optional_kernels, inference_precision, likely_precision
 from model.training.memory_estimate import MemoryEstimate
+from model.training.memory_policy import unconstrained_bytes
 from model.training.recipe import Recipe
+from model.training.recipe_trial import RecipeTrial
 from model.training.speed_trial import measure_speed
 from node.computing.compute import release_freed_memory
 from protocol.errors import DataError, OutOfMemoryError, UserError, is_out_of_memory, one_line
@@ -99,7 +105,7 @@ class InferenceDevice:
     Args:
         name: the value of `--device`, which has passed `usable_device`.
         must_finish: whether the CPU also takes over from a GPU that the user has named.
-        is_shared: whether the peer of `train` uses this GPU. Memory beyond the planned minimum may seem free, but is the peer's.
+        is_shared: whether the peer of `train` uses this GPU. Memory that the peer may still need does not count as free.
     """
 
     name: str = "auto"
@@ -141,6 +147,43 @@ class InferenceDevice:
             raise error
 
 
+@dataclass(frozen=True, kw_only=True)
+class _GpuCopy:
+    """A copy of the mapped model `source`. For fp16, it `is_rounded`."""
+
+    source: LanguageModel
+    model: LanguageModel
+    num_streamed: int
+    is_rounded: bool
+
+
+@dataclass
+class _GpuSlot:
+    copy: _GpuCopy | None = None
+
+    def clear(self) -> None:
+        if self.copy is not None:
+            self.copy = None
+            release_freed_memory()
+
+
+_kept_slot: ContextVar[_GpuSlot | None] = ContextVar("kept_slot", default=None)
+
+
+@contextlib.contextmanager
+def keeping_model_on_gpu() -> Iterator[None]:
+    """In this block or function, each `Inference` leaves its model on the GPU for the next one, until another model needs
+    the memory. No model may be changed in it, and nothing else may need the GPU."""
+    if _kept_slot.get() is not None:
+        yield
+        return
+    with _kept_slot.set(slot := _GpuSlot()):
+        try:
+            yield
+        finally:
+            slot.clear()
+
+
 @dataclass
 class Inference:
     """Runs a mapped model (model/training/initial_model.py) without gradients.
@@ -155,15 +198,19 @@ class Inference:
     device: InferenceDevice
     needs_fp32: bool = False
     generates: bool = False
-    _gpu_copy: LanguageModel | None = None
-    _num_streamed: int = 0
+    _own_slot: _GpuSlot = field(default_factory=_GpuSlot)
+
+    @property
+    def _slot(self) -> _GpuSlot:
+        return _kept_slot.get() or self._own_slot
 
     def run[T](self, work: Callable[[LanguageModel], T], *, num_tokens: int) -> T:
-        """Like `stream`, for work with a single result. It gives the GPU's memory back."""
+        """Like `stream`, for work with a single result. It gives the GPU's memory back, except in `keeping_model_on_gpu`."""
 
         def once(model: LanguageModel) -> Iterator[T]:
-            self._gpu_copy = None
-            yield work(model)
+            result = work(model)
+            self._finish()
+            yield result
 
         (result,) = self.stream(once, num_tokens=num_tokens)
         return result
@@ -173,14 +220,20 @@ class Inference:
 
         def first(model: LanguageModel) -> Iterator[bool]:
             is_finished = work(model)
-            if is_finished or self._precision(model.device).dtype == torch.float16:  # that copy has rounded weights
-                self._gpu_copy = None
+            if is_finished:
+                self._finish()
             yield is_finished
 
         (is_finished,) = self.stream(first, num_tokens=num_tokens)
         if not is_finished:
             self.needs_fp32 = True
             self.run(work, num_tokens=num_tokens)
+
+    def _finish(self) -> None:
+        """A copy that streams layers is not kept, because the next work may leave room for them."""
+        slot = self._slot
+        if slot is self._own_slot or (slot.copy is not None and slot.copy.num_streamed):
+            slot.copy = None
 
     def stream[T](self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
         """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
@@ -215,7 +268,7 @@ class Inference:
             except StopIteration:
                 return
             except Exception:
-                self._gpu_copy = None
+                self._slot.copy = None
                 raise
             yield result
 
@@ -226,34 +279,48 @@ class Inference:
         return FP32 if has_fp32 else inference_precision(device)
 
     def _copy_to(self, gpu: torch.device, precision: Precision, num_tokens: int) -> LanguageModel:
+        slot = self._slot
+        is_rounded = precision.dtype == torch.float16
+        if slot.copy is not None and (slot.copy.source is not self.model or slot.copy.is_rounded != is_rounded):
+            slot.clear()
         num_streamed = self._layers_to_stream(gpu, precision, num_tokens)
-        if self._gpu_copy is not None:
-            if num_streamed <= self._num_streamed:
-                return self._gpu_copy
-            self._gpu_copy = None
-            release_freed_memory()
-        copy = shallow_copy(self.model)
-        if precision.dtype == torch.float16:
-            place(
-                copy, gpu, num_streamed=num_streamed, frozen_dtype=Recipe(device=gpu, precision=precision).frozen_dtype
-            )
-            copy.layers[-1].register_forward_hook(_raise_on_overflow)
-        else:
-            place(copy, gpu, num_streamed=num_streamed)
-        self._gpu_copy = copy
-        self._num_streamed = num_streamed
-        return copy
+        if slot.copy is not None and num_streamed > slot.copy.num_streamed:
+            slot.clear()
+        is_resident = not (num_streamed if slot.copy is None else slot.copy.num_streamed)
+        replays = self.generates and is_resident and self._can_replay(gpu, precision)
+        if slot.copy is None:
+            copy = shallow_copy(self.model)
+            if is_rounded:
+                frozen_dtype = Recipe(device=gpu, precision=precision).frozen_dtype
+                place(copy, gpu, num_streamed=num_streamed, frozen_dtype=frozen_dtype)
+                copy.layers[-1].register_forward_hook(_raise_on_overflow)
+            else:
+                place(copy, gpu, num_streamed=num_streamed)
+            slot.copy = _GpuCopy(source=self.model, model=copy, num_streamed=num_streamed, is_rounded=is_rounded)
+        if isinstance(slot.copy.model, Transformer):
+            slot.copy.model.replays_decoding = replays
+        return slot.copy.model
+
+    def _can_replay(self, gpu: torch.device, precision: Precision) -> bool:
+        if not (isinstance(self.model, Transformer) and has_graphs(gpu)):
+            return False
+        trial = RecipeTrial.of_run(self.manifest, gpu)
+        name = "decoding", trial.model, trial.lora_rank, trial.base_bits, precision
+        consequence = f"generating with graphs fails on {gpu} ({{problem}}), so slower code replaces it"
+        return not find_problem(name, gpu, functools.partial(trial.check_decoding, precision), consequence=consequence)
 
     def _layers_to_stream(self, gpu: torch.device, precision: Precision, num_tokens: int) -> int:
         model = self.model
-        if self.device.is_shared:
+        if self.device.is_shared and self.manifest.stages:  # that peer takes as many stages as fit
             return len(model.layers)
         is_fused = has_fused_attention(gpu, precision.dtype)
         estimate = MemoryEstimate(self.manifest, device=gpu, has_fused_attention=is_fused)
         needed_bytes = functools.partial(estimate.inference_bytes, num_tokens=num_tokens, generates=self.generates)
         free_bytes = free_on(gpu, free_memory_bytes())
-        if self._gpu_copy is not None:
-            free_bytes += gpu_bytes(model, self._num_streamed)
+        if (copy := self._slot.copy) is not None:
+            free_bytes += gpu_bytes(model, copy.num_streamed)
+        if self.device.is_shared:  # what the peer already has is unknown here, so it counts twice
+            free_bytes -= unconstrained_bytes(replace(estimate, precision=likely_precision(gpu)))
         numbers = range(len(model.layers))
         return bisect.bisect(numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes)
 
@@ -264,5 +331,7 @@ def _unwrap(error: Exception) -> BaseException | None:
 
 
 def _raise_on_overflow(layer: object, inputs: object, output: Tensor | tuple[Tensor, ...]) -> None:
-    if not (output if isinstance(output, Tensor) else output[0]).isfinite().all():
+    """A graph cannot wait for this, so a `ReplayedReader` checks its own results."""
+    hidden = output if isinstance(output, Tensor) else output[0]
+    if not is_capturing(hidden.device) and not hidden.isfinite().all():
         raise FloatingPointError

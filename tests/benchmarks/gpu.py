@@ -5,6 +5,7 @@ weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our defa
 
     ours, unsloth, peft     tokens_per_s, tokens_per_step, and vram_gib, the most that torch has reserved in the training process
     over_rival              our speed, divided by that of the faster rival
+    chat                    tokens/s of one answer of 1.7B with adapters, and the same in transformers (gpu_runs/chat.py)
     of_matmul_rate          pretraining: the model's operations per second, divided by the rate of one large bf16 matmul
     curves                  the mean loss in each quarter of 200 steps: on the GPU, and on the CPU in fp32 with several seeds
 """
@@ -60,8 +61,10 @@ FINE_TUNES = {
     "qwen3.5": FineTune("qwen3.5"),
     "0.6b_long": FineTune("0.6b", chats="long"),
 }
+CHAT_SHAPE = "1.7b"
+CHAT_TOOLS = "ours", "transformers", "transformers_compiled"
 PRETRAININGS = "100m", "300m", "1b"
-ROWS = (*FINE_TUNES, *PRETRAININGS, "curves")
+ROWS = (*FINE_TUNES, *PRETRAININGS, "chat", "curves")
 
 
 class Bench:
@@ -76,7 +79,8 @@ class Bench:
     def write_inputs(self, rows: Sequence[str]) -> None:
         """Write the models and the conversations that these rows lack, and delete the other models."""
         tunes = [FINE_TUNES[row] for row in rows if row in FINE_TUNES]
-        models = {self._folder / "models" / tune.shape for tune in tunes}
+        shapes = [tune.shape for tune in tunes] + [CHAT_SHAPE] * ("chat" in rows)
+        models = {self._folder / "models" / shape for shape in shapes}
         for unused in set(self._folder.glob("models/*")) - models:
             shutil.rmtree(unused)
         program = sys.executable, "-m", "tests.benchmarks.gpu_runs.inputs"
@@ -93,6 +97,9 @@ class Bench:
         """Start ours, and the rivals if they can train this row."""
         if row in PRETRAININGS:
             return {"ours": self._ours(row, OUR_S, "--model", row, "--data", self._novels, "--tokens", "2B")}
+        if row == "chat":
+            command = sys.executable, "-m", "tests.benchmarks.gpu_runs.chat", self._folder / "models" / CHAT_SHAPE
+            return {tool: self._start(f"chat-{tool}", [*command, tool], imports_project=True) for tool in CHAT_TOOLS}
         tune = FINE_TUNES[row]
         model, data = self._folder / "models" / tune.shape, self._folder / f"{tune.chats}.jsonl"
         found = {

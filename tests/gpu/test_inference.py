@@ -11,12 +11,15 @@ import torch
 
 from bootstrap.checkpoints.auditing import checkpoint_weights
 from llm_node.results.chat import Chat
+from llm_node.results.evaluation import compare
 from llm_node.results.objective_loss import mean_loss
 from llm_node.results.trained_model import Sampling, load_trained
+from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices, place
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
-from node.computing.device_choice import Inference, InferenceDevice
+from model.training.memory_policy import unconstrained_bytes
+from node.computing.device_choice import Inference, InferenceDevice, keeping_model_on_gpu
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.storage.home import Home
@@ -40,11 +43,15 @@ def equally_fast_dtypes() -> Iterator[None]:
         yield
 
 
+def streaming_all_layers() -> contextlib.AbstractContextManager[object]:
+    return mock.patch("node.computing.device_choice.unconstrained_bytes", return_value=1 << 50)
+
+
 def dtype_and_loss(inference: Inference, gpu: Gpu) -> tuple[torch.dtype, object]:
     def dtype() -> torch.dtype:
         return torch.get_autocast_dtype(gpu.kind) if torch.is_autocast_enabled(gpu.kind) else torch.float32
 
-    with equally_fast_dtypes():
+    with equally_fast_dtypes(), streaming_all_layers():
         return inference.run(lambda model: (dtype(), float(model.loss(TOKENS.to(model.device)))), num_tokens=16)
 
 
@@ -89,7 +96,8 @@ def test_an_overflow_in_fp16_is_computed_again_in_fp32(gpu: Gpu, tmp_path: Path,
     model = mapped_initial_model(signed.manifest, store)
     inference = Inference(signed.manifest, model, InferenceDevice(gpu.kind, is_shared=True))
     assert dtype_and_loss(inference, gpu) == (torch.float16, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
-    logits = inference.run(lambda copy: [*map(copy.reader(3), ([5, 6], [7]))], num_tokens=3)
+    with streaming_all_layers():
+        logits = inference.run(lambda copy: [*map(copy.reader(3), ([5, 6], [7]))], num_tokens=3)
     torch.testing.assert_close(logits[-1], model.reader(3)([5, 6, 7]), atol=0.05, rtol=0.05)
     next(parameter for name, parameter in model.named_parameters() if name.endswith("lora_B"))[0].fill_(1e5)
     assert dtype_and_loss(inference, gpu) == (torch.float32, pytest.approx(float(model.loss(TOKENS)), rel=0.01))
@@ -103,6 +111,44 @@ def test_chat_uploads_the_model_once(gpu: Gpu, chat_home: Home) -> None:
         next(chat.ask("Zebra a"))  # as after Ctrl-C
         assert all(answer_of(chat, "Again") for _ in range(2))
     assert uploads.call_count == 1
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_an_evaluation_uploads_each_model_once_and_then_frees_it(gpu: Gpu, chat_home: Home) -> None:
+    trained = load_trained(chat_home, None)
+    start = replace(trained, model=mapped_initial_model(trained.manifest, BlobStore(gpu.folder / "blobs")))
+
+    def evaluation(device: str) -> tuple[list[float], list[list[str]]]:
+        before, after = (replace(model, device=device) for model in (start, trained))
+        with keeping_model_on_gpu():
+            compared = compare(before, after, {"a": TOKENS[0].numpy(), "b": TOKENS[0].numpy() + 1})
+            sampling = Sampling(max_tokens=3)
+            answers = [after.answer_all([[token, 6]], sampling, deadline_s=float("inf")) for token in (5, 7)]
+        return [loss.mean for pair in compared for loss in (pair.start, pair.trained)], answers
+
+    losses, answers = evaluation("cpu")
+    uploads = []  # a mock would keep the models in memory
+    with mock.patch("node.computing.device_choice.place", lambda *given, **more: uploads.append(place(*given, **more))):
+        assert evaluation(gpu.kind) == (pytest.approx(losses, abs=1e-5), answers)
+    assert len(uploads) == 2
+    assert gpu.meter.allocated_bytes == 0
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_the_bootstrap_node_of_train_streams_layers_only_if_its_peer_may_need_their_memory(
+    gpu: Gpu, chat_home: Home
+) -> None:
+    trained = load_trained(chat_home, None)
+    estimate = MemoryEstimate(trained.manifest, device=gpu.device, precision=Precision(torch.bfloat16))
+    own_bytes = int(estimate.inference_bytes(trained.model, num_streamed=0, num_tokens=16))
+    inference = Inference(trained.manifest, trained.model, InferenceDevice(gpu.kind, is_shared=True), needs_fp32=True)
+    with mock.patch("node.computing.device_choice.place", wraps=place) as uploads:
+        for spare_bytes in (2 * own_bytes, 0):
+            gpu.meter.foreign_bytes = gpu.spec.memory_bytes - unconstrained_bytes(estimate) - spare_bytes
+            inference.run(lambda model: float(model.loss(TOKENS)), num_tokens=16)
+    assert [call.kwargs["num_streamed"] for call in uploads.call_args_list] == [0, len(trained.model.layers)]
 
 
 @on(GpuSpec(memory_bytes=512 << 20), real=False)
@@ -145,7 +191,8 @@ def test_the_planned_memory_is_enough_for_capped_logits(gpu: Gpu, tmp_path: Path
         signed, store = run_of(tmp_path, "gemma4_text", inner__lora_rank=4)
     model = mapped_initial_model(signed.manifest, store)
     inference = Inference(signed.manifest, model, InferenceDevice(gpu.kind, is_shared=True), needs_fp32=True)
-    inference.run(lambda copy: float(copy.loss(TOKENS.repeat(16, 1).to(copy.device))), num_tokens=256)
+    with streaming_all_layers():
+        inference.run(lambda copy: float(copy.loss(TOKENS.repeat(16, 1).to(copy.device))), num_tokens=256)
     estimate = MemoryEstimate(signed.manifest, device=gpu.device)
     planned_bytes = estimate.inference_bytes(model, num_streamed=len(model.layers), num_tokens=256)
     assert 0.8 * planned_bytes < gpu.meter.peak_bytes <= planned_bytes

@@ -88,3 +88,12 @@ def quantize_frozen(model: torch.nn.Module, bits: int) -> None:
     """Give the frozen weights of the linear layers this many bits."""
     for layer in adapters_of(model).values():
         frozen_in(layer.weight, bits).assign(layer, "weight")
+
+
+@torch.no_grad()
+def sensitive_model(*, context: int = 64, window: int = 0) -> Transformer:
+    """Its weights are so large that each token of the context matters."""
+    model = small_model(small_config(context=context).model_copy(update={"sliding_window": window}))
+    for parameter in model.parameters():
+        parameter.normal_(std=0.5, generator=torch.Generator().manual_seed(parameter.numel()))
+    return model

@@ -5,19 +5,11 @@ from typing import Any
 import pytest
 import torch
 
+from kernels.sampling import TokenChoice
 from model.architectures.transformer import Transformer
 from model.generate import PromptCache, generate, generate_batch
 from protocol.errors import DataError
-from tests.model.shapes import small_config, small_model
-
-
-@torch.no_grad()
-def sensitive_model(*, context: int = 64, window: int = 0) -> Transformer:
-    """Its weights are so large that each token of the context matters."""
-    model = small_model(small_config(context=context).model_copy(update={"sliding_window": window}))
-    for parameter in model.parameters():
-        parameter.normal_(std=0.5, generator=torch.Generator().manual_seed(parameter.numel()))
-    return model
+from tests.model.shapes import sensitive_model, small_config, small_model
 
 
 def pass_sizes(model: Transformer) -> list[int]:
@@ -144,3 +136,10 @@ def test_greedy_decoding_in_16_bits_gives_the_tokens_of_fp32_or_none(context: in
     assert all(exact)
     assert 0 < found.count([]) < len(prompts)
     assert [tokens or expected for tokens, expected in zip(found, exact, strict=True)] == exact
+
+
+def test_tokens_are_sampled_in_proportion_to_their_probabilities() -> None:
+    logits = torch.tensor([0.1, 0.5, 0.0, 0.3, 0.1]).log().expand(64, -1)
+    evenly_spread = torch.arange(64) * 2**18 + 2**17
+    tokens = TokenChoice(temperature=1.0, top_p=0.75)(logits, evenly_spread)[:, 0]
+    assert tokens.bincount(minlength=5).tolist() == [0, 40, 0, 24, 0]

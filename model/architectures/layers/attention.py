@@ -97,6 +97,9 @@ def takes_shared_keys(device: torch.device, dtype: torch.dtype, *, has_mask: boo
 def _torch_attention(queries: Tensor, keys: Tensor, values: Tensor, mask: AttentionMask | None) -> Tensor:
     """Causal attention of queries [B, H, T, D] to keys and values [B, K, past + T, D], with torch's kernels."""
     if not takes_shared_keys(queries.device, queries.dtype, has_mask=mask is not None):
+        if mask is not None and queries.shape[2] == 1:  # its heads become rows, so that the cache is not copied
+            rows = queries.reshape(*keys.shape[:2], -1, queries.shape[3])
+            return F.scaled_dot_product_attention(rows, keys, values, mask.bias).reshape(queries.shape)
         keys, values = (heads.repeat_interleave(queries.shape[1] // heads.shape[1], dim=1) for heads in (keys, values))
     if mask is None and queries.shape[2] > 1:
         return causal_attention(queries.transpose(1, 2), keys.transpose(1, 2), values.transpose(1, 2)).transpose(1, 2)

@@ -82,16 +82,19 @@ def tree_mask(hidden: Tensor, *, ends: Tensor, positions: Tensor, window: int) -
     return AttentionMask(bias[None, None], tuple(block_keys))
 
 
-def batch_mask(hidden: Tensor, *, texts: Tensor, positions: Tensor, window: int) -> AttentionMask:
-    """The mask for `hidden` [1, T, width] of the last T tokens in a cache that several texts share.
+def batch_mask(
+    hidden: Tensor, *, texts: Tensor, positions: Tensor, window: int, queries: Tensor | None = None
+) -> AttentionMask:
+    """The mask for `hidden` [1, T, width] of T tokens in a cache that several texts share.
 
     Args:
         texts: int64 [S], the number of each token's text; negative for a prefix that is common to all.
         positions: int64 [S], the position of each token in its text.
+        queries: int64 [T], the places of these tokens in the cache; by default the last ones.
     """
-    queries = slice(-hidden.shape[1], None)
-    distances = positions[queries, None] - positions
-    is_visible = ((texts == texts[queries, None]) | (texts < 0)) & (distances >= 0)
+    places = slice(-hidden.shape[1], None) if queries is None else queries
+    distances = positions[places, None] - positions
+    is_visible = ((texts == texts[places, None]) | (texts < 0)) & (distances >= 0)
     if window:
         is_visible &= distances < window
     shape = len(is_visible), _ALIGNMENT * math.ceil(len(texts) / _ALIGNMENT)

@@ -62,12 +62,14 @@ def next_token_loss(head: HeadInput, batch: Batch) -> Tensor:
 
 
 def head_logits(hidden: Tensor, weight: Tensor, *, cap: float = 0.0, token_rows: TokenRows | None = None) -> Tensor:
-    """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and in RAM. See `head_loss` for the arguments."""
+    """The logits [..., V] of a few positions' `hidden` [..., W], in fp32 and on the weight's device. See `head_loss`."""
     rows = hidden.to(weight.device, torch.float32).reshape(-1, hidden.shape[-1])
     dtype = matmul_dtype(rows)
-    logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float().cpu()
+    logits = _logits(rows.to(dtype), _row_blocks(weight, dtype)).float()
     if token_rows is not None:
-        logits[:, token_rows.ids] = (rows.cpu() @ token_rows.added_to(weight).values.cpu().T).float()
+        with torch.autocast(rows.device.type, enabled=False):
+            trained = rows @ token_rows.added_to(weight).values.to(rows.device).T
+        logits.index_copy_(1, token_rows.ids_on(rows.device), trained)
     logits = logits.reshape(*hidden.shape[:-1], -1)
     return cap * torch.tanh(logits / cap) if cap else logits
 

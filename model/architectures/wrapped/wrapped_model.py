@@ -230,7 +230,7 @@ class WrappedModel(nn.Module):
         """The logits [B, V] after the last tokens of the head's input [B, T, W]."""
         last, weight = self._without_bias(hidden[:, -1])
         logits = head_logits(last, weight, cap=self.findings.logit_cap, token_rows=self.head_rows)
-        return logits[:, : self.config.vocab_size]
+        return logits[:, : self.config.vocab_size].cpu()
 
     def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
         """See `Transformer.reader`. If the model has no cache, the whole text is computed in each call."""
