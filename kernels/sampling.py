@@ -22,6 +22,11 @@ def draw(source: torch.Generator) -> int:
     return int(torch.rand((), generator=source) * _DRAWS)
 
 
+def _likeliest(logits: Tensor) -> Tensor:
+    """On a CPU, numpy finds it many times faster than torch."""
+    return torch.from_numpy(logits.detach().numpy().argmax(axis=1)) if logits.is_cpu else logits.argmax(dim=1)
+
+
 @dataclass(frozen=True, slots=True)
 class TokenChoice:
     """How tokens are chosen; see `model.generate.generate`.
@@ -38,7 +43,7 @@ class TokenChoice:
     def __call__(self, logits: Tensor, draws: Tensor) -> Tensor:
         """For fp32 `logits` [N, V] and a `draw` for each row, int64 [N, 2]: the token, and whether it is nearly tied.
         This does not wait for a GPU."""
-        tokens = logits.argmax(dim=1) if self.temperature < MIN_TEMPERATURE else self._sample(logits, draws)
+        tokens = _likeliest(logits) if self.temperature < MIN_TEMPERATURE else self._sample(logits, draws)
         if not self.tie_tolerance:
             return torch.stack((tokens, torch.zeros_like(tokens)), dim=1)
         first, second = logits.topk(2).values.unbind(dim=1)
