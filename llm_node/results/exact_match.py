@@ -20,6 +20,7 @@ QUICK_S = 20.0
 """A quick scoring begins no further batch after this time."""
 FIRST_QUESTIONS = 24
 """The first batch of a quick scoring is small, so that a slow model finishes it."""
+OUT_OF_TIME = "the time is limited; `llm-node evaluate` scores all"
 _LABEL_TOKENS = 24
 _SPARE_TOKENS = 32
 _WRONG_CHARS = 120
@@ -80,7 +81,7 @@ class Scoring:
             predictions.append(
                 Prediction(question=question, reasoning=query.reply.reasoning, answer=query.reply.answer)
             )
-        unasked = {"the time is limited; `llm-node evaluate` scores all": self._num_usable - len(predictions)}
+        unasked = {OUT_OF_TIME: self._num_usable - len(predictions)}
         return AnswerScore(predictions=predictions, skipped=self._skipped + Counter(unasked))
 
     def _query(self, question: HeldoutQuestion, prompt: list[int]) -> Query:

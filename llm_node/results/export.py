@@ -17,7 +17,7 @@ import torch
 from torch import nn
 
 from bootstrap.creation.lineage import mark_of
-from llm_node.results.export_folder import OLLAMA_FILE, weights_fingerprint, write_folder
+from llm_node.results.export_folder import CHOSEN_16_BITS, OLLAMA_FILE, weights_fingerprint, write_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.model_card import Loading, model_card
 from llm_node.results.trained_model import TrainedModel
@@ -52,6 +52,7 @@ from model.formats.pretrained_files import (
 from model.formats.tokenizer_files import with_run_tokens
 from model.formats.weights import TensorType
 from model.formats.wrapped_export import auto_class, check_config, export_weights, published_layers
+from node.computing.device_choice import InferenceDevice
 from node.storage.home import note_export
 from node.storage.origin import CONFIG_FILE
 from node.swarm.control_file import ControlFile
@@ -69,12 +70,14 @@ def export_model(
     *,
     warn: Callable[[str], None] = lambda _: None,
     on_progress: OnProgress | None = None,
+    inspect: Callable[[Path], None] = lambda _: None,
 ) -> list[str]:
     """Write an export, and return the names of its files. After an error, `folder` is as it was before.
 
     Args:
         warn: is called with a line for what was dropped from each file, and for each thing that the model may do
             differently in Ollama or peft.
+        inspect: gets the temporary folder with the complete export. It rejects that by raising an error.
 
     Raises:
         UserError: the options do not fit the run, the folder holds another model, or it cannot be written.
@@ -114,19 +117,18 @@ def export_model(
                 dtype=dtype,
                 is_transposed=isinstance(trained.model, WrappedModel) and bool(trained.model.transposed),
             )
-        elif isinstance(trained.model, WrappedModel):
-            _write_wrapped(new, trained, trained.model, dtype, on_progress)
         else:
-            weights = merged_weights(trained.model)
-            export_huggingface(new, weights=weights, files=_files(trained, dtype), dtype=dtype, on_progress=on_progress)
+            _write_merged(new, trained, dtype, on_progress)
         loading = _loading(trained, options)
         card = model_card(trained, options, base=public_base(trained, options), precision=precision, loading=loading)
         (new / CARD_FILE).write_text(card + _lineage_section(trained), encoding="utf-8")
         config = training_config(manifest, trained.run_folder, base=public_base(trained, options))
         (new / CONFIG_FILE).write_text(config, encoding="utf-8")
+        inspect(new)
 
     kind = "adapter" if options.adapter else options.format
-    identity = f"{manifest.run_id} {kind} {precision}"
+    is_chosen = options.may_round and dtype != "float32"
+    identity = f"{manifest.run_id} {kind} {CHOSEN_16_BITS if is_chosen else precision}"
     names = write_folder(folder, write, identity=identity, force=options.force, final=final_fingerprint(trained))
     if trained.run_folder:
         note_export(trained.run_folder, folder)
@@ -226,8 +228,30 @@ def _revision(trained: TrainedModel, options: ExportOptions) -> str:
     return options.revision or (revision if is_own else "")
 
 
+def _write_merged(folder: Path, trained: TrainedModel, dtype: Dtype, on_progress: OnProgress | None) -> None:
+    """Adapters are merged on the model's device. If that fails, the CPU writes the files again."""
+
+    def write(device: torch.device) -> list[None]:
+        if isinstance(trained.model, WrappedModel):
+            _write_wrapped(folder, trained, trained.model, dtype, on_progress, device=device)
+        else:
+            weights = merged_weights(trained.model, device)
+            files = _files(trained, dtype)
+            export_huggingface(folder, weights=weights, files=files, dtype=dtype, on_progress=on_progress)
+        return []
+
+    name = trained.device if trained.manifest.inner.lora_rank else "cpu"
+    list(InferenceDevice(name, must_finish=True).stream(write))
+
+
 def _write_wrapped(
-    folder: Path, trained: TrainedModel, model: WrappedModel, dtype: Dtype, on_progress: OnProgress | None
+    folder: Path,
+    trained: TrainedModel,
+    model: WrappedModel,
+    dtype: Dtype,
+    on_progress: OnProgress | None,
+    *,
+    device: torch.device,
 ) -> None:
     files = _files(trained, dtype)
     if not trained.manifest.is_fine_tuning:  # other programs choose their code by this name
@@ -240,6 +264,7 @@ def _write_wrapped(
         others=trained.read_other_parts(),
         dtype=dtype,
         on_progress=on_progress,
+        device=device,
     )
     for name, data in files.items():
         (folder / name).write_bytes(data)

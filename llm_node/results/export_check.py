@@ -7,8 +7,8 @@ quantized ones and experts, go to nameless files on the same disk.
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, replace
+from contextlib import AbstractContextManager, ExitStack, nullcontext
+from dataclasses import KW_ONLY, dataclass, field, replace
 from pathlib import Path
 
 import torch
@@ -20,6 +20,14 @@ from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.loader_check import as_loaded
 from llm_node.results.objective_loss import mean_loss, objective_batches, objective_losses
+from llm_node.results.rounding_check import (
+    SAME_LOSS,
+    NeedsFloat32Error,
+    check_may_round,
+    check_same_loss,
+    check_same_score,
+    smaller_dtype,
+)
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
 from model.architectures.streaming import shallow_copy
@@ -29,7 +37,7 @@ from model.evaluate import LossSum
 from model.formats.merged_weights import LazyTensor, OnProgress, write_safetensors
 from model.formats.modelfile import GGUF_FILE
 from model.formats.peft_adapters import AdapterFolder
-from model.formats.weights import decode_tensors
+from model.formats.weights import Float16OverflowError, decode_tensors
 from model.formats.wrapped_export import read_weights
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
@@ -42,8 +50,6 @@ MAX_LOSS_INCREASE = 0.02
 """Nats per token. An export that loses more is clearly worse than the trained weights."""
 MEASURING_S = 120.0
 """No further batch begins after this time. On a CPU, a large model would need hours for the whole held-out set."""
-_SAME_LOSS = 1e-4
-"""Nats per token. Summing in another order changes a loss by less."""
 MEASURING_ERRORS = KeyboardInterrupt, UserError, OSError, MemoryError, RuntimeError
 """These end only the measuring. The export is kept."""
 
@@ -75,7 +81,7 @@ class ExportCheck:
         Merged weights must be computed in fp32. If the losses show that they equal the base with its adapters, those
         take their place. They have at most half the bytes, and may be computed in 16 bits, as in `llm-node chat`.
         """
-        is_same = self.is_float32 and abs(self.loss - self.trained_loss) <= _SAME_LOSS
+        is_same = self.is_float32 and abs(self.loss - self.trained_loss) <= SAME_LOSS
         if is_same and self.trained.manifest.inner.lora_rank:
             return replace(self.exported, model=self.trained.model)
         return self.exported
@@ -110,7 +116,7 @@ def export_and_check(
     progress_bar: Callable[[], AbstractContextManager[OnProgress | None]] = nullcontext,
     peer_loss: float | None = None,
 ) -> tuple[list[str], ExportCheck | None]:
-    """Write and measure an export.
+    """Write and measure an export. With `options.may_round`, it has 16 bits if they change neither loss nor score.
 
     Args:
         say: is called with lines for the user, including warnings.
@@ -123,27 +129,107 @@ def export_and_check(
     Raises:
         UserError: see `export_model`.
     """
-    warnings: list[str] = []
-    with progress_bar() as on_progress:
-        names = export_model(trained, folder, options, warn=warnings.append, on_progress=on_progress)
-    precision = options.quantize or options.dtype
-    try:
-        say(Routine("Measuring the written model; Ctrl-C skips this"))
-        prompted, differences = (trained, []) if options.format == "gguf" else as_loaded(trained, folder)
-        warnings += differences
-        exported = read_export(prompted, folder, options)
-        check = _measure(trained, exported, is_float32=precision == "float32", peer_loss=peer_loss)
-        if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
-            append_to_card(folder, _card_section(check, differences))
-    except MEASURING_ERRORS as error:
-        check = None
+    export = _Export(trained, folder, say=say, progress_bar=progress_bar, peer_loss=peer_loss)
+    if dtype := smaller_dtype(trained, options):
+        try:
+            names, check = export.write_if_unchanged(replace(options, dtype=dtype))
+        except NeedsFloat32Error as reason:
+            say(f"The export gets float32, because {printable(str(reason))}.")
+        else:
+            say(f"The export has {dtype} like its base, because that keeps its loss and score.")
+            return names, export.report(check, dtype)
+    names = export.write(options)
+    return names, export.report(export.try_to_measure(options), options.quantize or options.dtype)
+
+
+@dataclass
+class _Export:
+    """The steps of `export_and_check`. The warnings are those of the files that were written last."""
+
+    trained: TrainedModel
+    folder: Path
+    _: KW_ONLY
+    say: Callable[[str], None]
+    progress_bar: Callable[[], AbstractContextManager[OnProgress | None]]
+    peer_loss: float | None
+    _warnings: list[str] = field(default_factory=list)
+    _is_skipped: bool = False
+
+    def write(self, options: ExportOptions, inspect: Callable[[Path], None] = lambda _: None) -> list[str]:
+        self._warnings = []
+        with ExitStack() as bar:
+
+            def without_bar(new: Path) -> None:
+                bar.close()
+                inspect(new)
+
+            on_progress = bar.enter_context(self.progress_bar())
+            return export_model(
+                self.trained,
+                self.folder,
+                options,
+                warn=self._warnings.append,
+                on_progress=on_progress,
+                inspect=without_bar,
+            )
+
+    def write_if_unchanged(self, options: ExportOptions) -> tuple[list[str], ExportCheck]:
+        """Raises NeedsFloat32Error, and leaves the folder as it was, unless the rounded model equals the trained one."""
+        checks = []
+
+        def inspect(new: Path) -> None:
+            try:
+                checks.append(self._measure(new, options, scratch=new.parent))
+                self._check_unchanged(checks[0])
+            except MEASURING_ERRORS as error:
+                self._is_skipped = isinstance(error, KeyboardInterrupt)
+                raise NeedsFloat32Error(f"16 bits were not measured: {failure_reason(error)}") from None
+
+        check_may_round(self.trained, self.folder, options)
+        try:
+            return self.write(options, inspect), checks[0]
+        except Float16OverflowError:
+            raise NeedsFloat32Error("it has values that are too large for float16") from None
+
+    def _check_unchanged(self, check: ExportCheck) -> None:
+        if not check.limit_note:
+            self.peer_loss = check.trained_loss  # an export in float32 is compared with the same loss
+        check_same_loss(check.loss, trained=check.trained_loss)
+        if check.pairs and check.pairs.accuracy < LossSum.total(objective_losses(self.trained, check.batches)).accuracy:
+            raise NeedsFloat32Error("16 bits lower its accuracy on the pairs")
+        check_same_score(check.exported, trained=self.trained)
+
+    def try_to_measure(self, options: ExportOptions) -> ExportCheck | None:
+        reason = failure_reason(KeyboardInterrupt())
+        try:
+            if not self._is_skipped:
+                return self._measure(self.folder, options, scratch=self.folder)
+        except MEASURING_ERRORS as error:
+            reason = failure_reason(error)
+        precision = options.quantize or options.dtype
         risk = f" Rounding to {precision} may have erased a part of the training." * (precision != "float32")
-        warnings.append(f"The export is complete, but it was not measured: {failure_reason(error)}.{risk}")
-    if check and check.is_worse:
-        warnings.append(_worse_warning(check, precision))
-    for warning in warnings:
-        say(f"warning: {printable(warning)}")
-    return names, check
+        self._warnings.append(f"The export is complete, but it was not measured: {reason}.{risk}")
+        return None
+
+    def _measure(self, written: Path, options: ExportOptions, *, scratch: Path) -> ExportCheck:
+        trained = self.trained
+        self.say(Routine("Measuring the written model; Ctrl-C skips this"))
+        prompted, differences = (trained, []) if options.format == "gguf" else as_loaded(trained, written)
+        self._warnings += differences
+        exported = read_export(prompted, written, options, scratch=scratch)
+        is_float32 = (options.quantize or options.dtype) == "float32"
+        check = _compare(trained, exported, is_float32=is_float32, peer_loss=self.peer_loss)
+        if evaluation_set(trained) == trained.manifest.evaluation_set:  # a loss on local data is private
+            append_to_card(written, _card_section(check, differences))
+        return check
+
+    def report(self, check: ExportCheck | None, precision: str) -> ExportCheck | None:
+        """Say the warnings, and return `check`."""
+        if check and check.is_worse:
+            self._warnings.append(_worse_warning(check, precision))
+        for warning in self._warnings:
+            self.say(f"warning: {printable(warning)}")
+        return check
 
 
 def failure_reason(error: BaseException) -> str:
@@ -157,14 +243,14 @@ def failure_reason(error: BaseException) -> str:
     return one_line(error) if isinstance(error, Exception) else "you pressed Ctrl-C"
 
 
-def _measure(
+def _compare(
     trained: TrainedModel, exported: TrainedModel, *, is_float32: bool, peer_loss: float | None
 ) -> ExportCheck:
     batches = objective_batches(trained)
     losses = objective_losses(exported, batches, limit_s=MEASURING_S)
     total = LossSum.total(losses)
     is_complete = len(losses) == len(batches)
-    if is_complete and peer_loss is not None and abs(total.mean - peer_loss) <= _SAME_LOSS:
+    if is_complete and peer_loss is not None and abs(total.mean - peer_loss) <= SAME_LOSS:
         trained_loss = peer_loss
     else:  # the peer may have measured other weights, or in another precision
         trained_loss = mean_loss(trained, batches[: len(losses)])
@@ -200,8 +286,13 @@ def _worse_warning(check: ExportCheck, precision: str) -> str:
     )
 
 
-def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> TrainedModel:
+def read_export(
+    trained: TrainedModel, folder: Path, options: ExportOptions, *, scratch: Path | None = None
+) -> TrainedModel:
     """The model with the weights that `export_model` has written with these arguments. Adapters get the run's frozen weights.
+
+    Args:
+        scratch: the folder for converted tensors, if it is not `folder`.
 
     Raises:
         UserError: a file is damaged.
@@ -220,10 +311,10 @@ def read_export(trained: TrainedModel, folder: Path, options: ExportOptions) -> 
             folder / GGUF_FILE, settings=settings, weights=weights, precision=options.quantize or options.dtype
         )
         prefix = PREFIX if isinstance(model, WrappedModel) else ""
-        assign_frozen(model, _memory_map({prefix + name: tensor for name, tensor in found.items()}, folder))
+        assign_frozen(model, _memory_map({prefix + name: tensor for name, tensor in found.items()}, scratch or folder))
     elif isinstance(model, WrappedModel):
         for tensors in read_weights(folder, model, settings=whole_settings(trained, model)):
-            assign_frozen(model, _memory_map(tensors, folder))
+            assign_frozen(model, _memory_map(tensors, scratch or folder))
     else:
         assign_frozen(model, decode_tensors(map_file(folder / "model.safetensors")))
     return replace(trained, model=model.eval())

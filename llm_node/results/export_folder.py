@@ -32,6 +32,8 @@ from protocol.errors import UserError
 from protocol.helpers.atomic_files import rename_durably
 
 OLLAMA_FILE = "Modelfile"
+CHOSEN_16_BITS = "chosen-16-bits"
+"""The precision in the identity of an export that a measurement has allowed to be rounded."""
 _FINGERPRINT_VALUES = 1 << 14
 _UNKNOWN = "unknown"
 _TEMPORARY = ".llm-node-partial-"
@@ -55,7 +57,11 @@ class ExportRecord(NamedTuple):
 
     def may_replace(self, old: ExportRecord) -> bool:
         """Whether it takes the place of an unchanged export without `--force`."""
-        return old.identity == self.identity and old.final in ("", self.final)
+        return self.is_like(old) and old.final in ("", self.final)
+
+    def is_like(self, old: ExportRecord) -> bool:
+        """Whether it has the same identity, or has float32 where a measurement has chosen 16 bits before."""
+        return self.identity in (old.identity, old.identity.replace(CHOSEN_16_BITS, "float32"))
 
     def describe_final(self) -> str:
         """What an export with a `final` is, for a message about its run."""
@@ -213,10 +219,15 @@ def _replaceable(folder: Path, record: ExportRecord, *, force: bool) -> set[str]
     names = _model_files(folder, present, recorded)
     is_own = record.may_replace(old) and _versions(folder, names).items() <= recorded.items()
     if not force and not is_own and (found := names or {name for name in present if name.endswith(".gguf")}):
-        is_finished = old.identity == record.identity and not record.may_replace(old)
+        is_finished = record.is_like(old) and not record.may_replace(old)
         what = old.describe_final() if is_finished else "another model or a changed export"
         raise UserError(f"{folder} holds {what} ({min(found)}); name another folder, or add --force")
     return names | (present & {EXPORT_RECORD})
+
+
+def exported_identity(folder: Path) -> str:
+    """`ExportRecord.identity` of the export in a folder; empty if there is none."""
+    return _read_record(folder)[0].identity
 
 
 def _read_record(folder: Path) -> tuple[ExportRecord, dict[str, int]]:

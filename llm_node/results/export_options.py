@@ -13,6 +13,7 @@ class ExportOptions:
 
     Attributes:
         dtype: fine-tuning changes most weights by less than one step of bfloat16, so the default is float32.
+        may_round: let `export_and_check` take the base's 16 bits instead, if they lose nothing (rounding_check.py).
         adapter: write only the trained adapters, for `peft`.
         base: the pretrained model's name on the Hub or its folder; empty for the one that the run knows.
         revision: the commit of `base` on the Hub, if the user has named one.
@@ -24,6 +25,7 @@ class ExportOptions:
 
     format: Literal["huggingface", "gguf"] = "huggingface"
     dtype: Dtype = "float32"
+    may_round: bool = False
     quantize: Literal["q8_0", "q4_0"] | None = None
     adapter: bool = False
     base: str = ""

@@ -23,7 +23,10 @@ from model.formats.weights import encode_header, in_dtype, tensor_chunks
 from model.hardware.mapped_memory import release_pages
 from protocol.run.manifest import Dtype
 
+CPU = torch.device("cpu")
 _FLUSH_BYTES = 64 << 20
+_MAX_DEVICE_ERROR = 1e-5
+"""Relative to the largest value. Summing in another order changes a value by less, and 16 bits by far more."""
 
 OnProgress = Callable[[int, int], None]
 """Called with the bytes that are written, and those of all weights."""
@@ -75,6 +78,8 @@ class MergedWeight:
     """A tensor, which may be in a mapped file; or quantized experts; or a weight plus what was trained on it."""
 
     source: Tensor | FrozenMatrix | AdaptedLinear | _WithRows
+    device: torch.device = CPU
+    """Merges an adapter. Its chunks stay there until `convert` has rounded them."""
 
     @property
     def shape(self) -> torch.Size:
@@ -86,7 +91,7 @@ class MergedWeight:
         """Consecutive rows. They must not be changed. A vector is one chunk."""
         source = self.source
         if isinstance(source, AdaptedLinear):
-            yield from _merged_rows(source, self._num_rows(NF4_BLOCK))
+            yield from _merged_rows(source, self._num_rows(NF4_BLOCK), self.device)
         elif isinstance(source, _WithRows):
             yield from source.chunks()
         elif isinstance(source, FrozenMatrix):
@@ -121,20 +126,36 @@ class MergedWeight:
     def convert(self, name: str, dtype: Dtype) -> LazyTensor:
         """The weight `name` in a precision. Reading it raises DataError if it is too large for float16."""
         meta = torch.empty(self.shape, dtype=getattr(torch, dtype), device="meta")
-        return LazyTensor(meta, (in_dtype(name, chunk, dtype) for chunk in self.chunks()))
+        return LazyTensor(meta, (in_dtype(name, chunk, dtype).cpu() for chunk in self.chunks()))
 
 
-def _merged_rows(layer: AdaptedLinear, num_rows: int) -> Iterator[Tensor]:
+def _merged_rows(layer: AdaptedLinear, num_rows: int, device: torch.device) -> Iterator[Tensor]:
+    """Raises RuntimeError if the first rows on a GPU are not those of the CPU."""
     frozen = layer.matrix.chunks(num_rows * layer.in_features)
-    for chunk, rows in zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True):
-        yield torch.addmm(chunk.dequantize(torch.float32), rows, layer.lora_A.detach(), alpha=SCALE)
+    down = layer.lora_A.detach()
+    on_device = down.to(device)
+    for number, (chunk, rows) in enumerate(zip(frozen, torch.split(layer.lora_B.detach(), num_rows), strict=True)):
+        merged = _merge(chunk, rows, on_device)
+        if number == 0 and device != CPU:
+            expected = _merge(next(chunk.chunks(1)), rows[:NF4_BLOCK], down)
+            tolerance = _MAX_DEVICE_ERROR * float(expected.nan_to_num().abs().max())
+            if not torch.allclose(merged[:NF4_BLOCK].cpu(), expected, rtol=0, atol=tolerance, equal_nan=True):
+                raise RuntimeError("it merges adapters wrongly")
+        yield merged
         release_pages(chunk.values)
     if layer.weight_scales is not None:
         release_pages(layer.weight_scales)
 
 
-def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
-    """The weights of a model by name. Tied ones appear once."""
+def _merge(frozen: FrozenMatrix, up: Tensor, down: Tensor) -> Tensor:
+    """W + SCALE·B·A in fp32, on the device of A. W is uploaded as it is stored, which is fewer bytes."""
+    device = down.device
+    frozen = FrozenMatrix(frozen.values.to(device), None if frozen.scales is None else frozen.scales.to(device))
+    return torch.addmm(frozen.dequantize(torch.float32), up.to(device), down, alpha=SCALE)
+
+
+def merged_weights(model: nn.Module, device: torch.device = CPU) -> dict[str, MergedWeight]:
+    """The weights of a model in RAM, by name. Tied ones appear once."""
     sources: dict[str, Tensor | FrozenMatrix | AdaptedLinear | _WithRows] = {
         name: FrozenMatrix.named(model, name) if weight.dtype == torch.uint8 else weight
         for name, weight in model.named_parameters()
@@ -145,7 +166,7 @@ def merged_weights(model: nn.Module) -> dict[str, MergedWeight]:
     for owner, rows in token_rows_of(model).items():
         weight = model.get_parameter(f"{owner}.weight")
         sources[names[weight]] = _WithRows(weight, rows)
-    return {name: MergedWeight(source) for name, source in sources.items()}
+    return {name: MergedWeight(source, device) for name, source in sources.items()}
 
 
 def write_safetensors(

@@ -72,15 +72,19 @@ def encode_weights(weights: Mapping[str, Tensor], *, metadata: Mapping[str, str]
     return b"".join(encode_chunks(weights, metadata=metadata))
 
 
+class Float16OverflowError(DataError):
+    """A weight has values that are too large for float16."""
+
+
 def in_dtype(name: str, weight: Tensor, dtype: Dtype) -> Tensor:
     """The weight `name` in another precision.
 
     Raises:
-        DataError: it has values that are too large for float16.
+        Float16OverflowError: it has values that are too large for float16.
     """
     converted = weight.detach().to(getattr(torch, dtype))
     if dtype == "float16" and not bool(converted.isfinite().all()):
-        raise DataError(f"{name} has values that are too large for float16; export with --dtype bfloat16")
+        raise Float16OverflowError(f"{name} has values that are too large for float16; export with --dtype bfloat16")
     return converted
 
 

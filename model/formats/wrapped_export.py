@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from model.architectures.language_model import LanguageModel
@@ -20,7 +21,7 @@ from model.architectures.wrapped.trial import try_config
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.conversion import Conversion
 from model.formats.huggingface import OTHER_MODEL, local_sources
-from model.formats.merged_weights import LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
+from model.formats.merged_weights import CPU, LazyTensor, MergedWeight, OnProgress, merged_weights, write_safetensors
 from model.formats.pretrained_tensors import PretrainedTensors
 from model.formats.wrapped_import import names_in_whole, plan_wrapped
 from model.hardware.mapped_memory import release_pages
@@ -37,8 +38,9 @@ def export_weights(
     others: Mapping[str, Tensor],
     dtype: Dtype,
     on_progress: OnProgress | None = None,
+    device: torch.device = CPU,
 ) -> None:
-    """Write model.safetensors. Adapters are merged into the weights.
+    """Write model.safetensors. Adapters are merged into the weights on `device`.
 
     Args:
         settings: the config.json of the whole model.
@@ -51,7 +53,7 @@ def export_weights(
     whole, names = _whole_model(model, settings)
     stored = {**others, **{names[name]: buffer for name, buffer in model.network.named_buffers() if name in names}}
     state = {name: LazyTensor(tensor.to("meta"), MergedWeight(tensor).chunks()) for name, tensor in stored.items()}
-    for name, weight in merged_weights(model.network).items():
+    for name, weight in merged_weights(model.network, device).items():
         tensor = weight.convert(name, dtype)
         stored.pop(names[name], None)
         if name in model.transposed:

@@ -68,7 +68,7 @@ def observe(root: Path) -> None:
         home = folder.parents[1]
         values = stored_values(folder)
         name = f"{home.name}-{values['settings']['name']}"
-        command("export", expected / name, "--device=cpu", f"--run={folder.name}", f"--home={home}")
+        command("export", expected / name, "--dtype=float32", "--device=cpu", f"--run={folder.name}", f"--home={home}")
         is_custom = values["settings"]["kind"] == "custom"
         runs[name] = {"values": values, "evaluation": None if is_custom else evaluation(home, folder.name)}
     (expected / "runs.json").write_text(json.dumps(runs, indent=1))

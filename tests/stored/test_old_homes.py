@@ -108,7 +108,7 @@ def test_all_runs_are_listed_and_removing_them_leaves_nothing_of_them(number: in
 def test_a_run_gives_the_same_weights_and_losses(number: int, name: str, tmp_path: Path) -> None:
     expected = unpack(number, tmp_path)[name]
     home, _, run = name.partition("-")
-    done("export", tmp_path / "model", "--device=cpu", f"--run={run}", f"--home={tmp_path / home}")
+    done("export", tmp_path / "model", "--dtype=float32", "--device=cpu", f"--run={run}", f"--home={tmp_path / home}")
     weights = load_file(tmp_path / "model" / "model.safetensors")
     torch.testing.assert_close(weights, load_file(tmp_path / "expected" / name / "model.safetensors"))
     if old := expected["evaluation"]:

@@ -23,9 +23,13 @@ def export(
         typer.Option("--format", help="huggingface for transformers; gguf for llama.cpp and Ollama."),
     ] = "huggingface",
     dtype: Annotated[
-        Literal["float32", "float16", "bfloat16"],
-        typer.Option("--dtype", help="Precision of the weights. 16 bits can erase a part of the training."),
-    ] = "float32",
+        Literal["float32", "float16", "bfloat16"] | None,
+        typer.Option(
+            "--dtype",
+            help="Precision of the weights. 16 bits can erase a part of the training [default: float32; for a full model "
+            "for transformers, the base's 16 bits if loss and score stay the same]",
+        ),
+    ] = None,
     quantize: Annotated[
         Literal["q8_0", "q4_0"] | None, typer.Option("--quantize", help="Use 8 or 4 bits per weight in a GGUF file.")
     ] = None,
@@ -89,7 +93,8 @@ def export(
     base, revision = pinned.groups() if pinned else (base, "")
     options = ExportOptions(
         format=format,
-        dtype=dtype,
+        dtype=dtype or "float32",
+        may_round=dtype is None,
         quantize=quantize,
         adapter=adapter,
         base=plain_name(base),

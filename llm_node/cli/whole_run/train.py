@@ -257,7 +257,7 @@ class LocalRun:
         self.say("", Routine("Exporting the model"))
         peer_loss = summary.heldout_loss_end if summary else None
         _, check = export_and_check(
-            trained, folder, ExportOptions(), say=self.say, progress_bar=export_bar, peer_loss=peer_loss
+            trained, folder, ExportOptions(may_round=True), say=self.say, progress_bar=export_bar, peer_loss=peer_loss
         )
         try:
             self.say(f"The model is in {folder}; transformers can load it.")

@@ -48,7 +48,7 @@ def loss_with_code_of_card(folder: Path, check: ExportCheck) -> float:
     with contextlib.chdir(folder):
         exec(Path("README.md").read_text().partition("```python")[2].partition("```")[0], variables)
     tokens = torch.cat([*check.batches])
-    logits = variables["model"](input_ids=tokens[:, :-1]).logits
+    logits = variables["model"](input_ids=tokens[:, :-1]).logits.float()
     return float(F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten()))
 
 
@@ -117,7 +117,9 @@ def test_a_worse_export_gets_a_warning_with_the_remedy(
 
 
 def test_the_default_keeps_merged_adapters_that_rounding_would_erase(fragile: TrainedModel, tmp_path: Path) -> None:
-    assert not checked(fragile, tmp_path / "out").is_worse
+    check = checked(fragile, tmp_path / "out", may_round=True)
+    assert check.is_float32
+    assert not check.is_worse
 
 
 def test_the_dtype_of_each_part_is_replaced() -> None:
