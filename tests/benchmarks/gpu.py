@@ -7,6 +7,8 @@ weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our defa
     over_rival              our speed, divided by that of the faster rival
     chat                    tokens/s of one answer of 1.7B with adapters, and the same in transformers (gpu_runs/chat.py)
     of_matmul_rate          pretraining: the model's operations per second, divided by the rate of one large bf16 matmul
+    1.7b_whole_run          300 conversations, three epochs: `total_s` from Enter to the export. `of_rival_time` compares that
+    8b_4_bits_whole_run     the same for 8B in 4 bits, with `before_first_step_s` and `after_last_s` (gpu_runs/whole_run.py)
     curves                  the mean loss in each quarter of 200 steps: on the GPU, and on the CPU in fp32 with several seeds
 """
 
@@ -55,6 +57,8 @@ class FineTune:
 FINE_TUNES = {
     "135m": FineTune("135m"),
     "1.7b": FineTune("1.7b"),
+    "1.7b_whole_run": FineTune("1.7b", chats="few"),
+    "8b_4_bits_whole_run": FineTune("8b", bits=4, chats="few"),
     "8b": FineTune("8b"),
     "8b_4_bits": FineTune("8b", bits=4),
     "experts": FineTune("experts", bits=4),
@@ -114,6 +118,22 @@ class Bench:
                 f"{row}-{name}", [python, rival.__file__, name, model, data, *options], imports_project=False
             )
         return found
+
+    def whole_runs(self, row: str) -> dict[str, Contender]:
+        """Like `contenders`, but each process starts only when it has its turn, and ends with its export."""
+        tune = FINE_TUNES[row]
+        model, data = self._folder / "models" / tune.shape, self._folder / f"{tune.chats}.jsonl"
+        module = sys.executable, "-m", "tests.benchmarks.gpu_runs.whole_run"
+        own = "--lora=16", f"--base-bits={tune.bits}", "--epochs=3", "--home=home", "--output=export", *NETWORK
+        commands: dict[str, list[str | Path]] = {"ours": [*module, "train", "--model", model, "--data", data, *own]}
+        for name in self._arguments.rivals:
+            python = self._arguments.unsloth_python if name == "unsloth" else sys.executable
+            options = f"--bits={tune.bits}", f"--step-tokens={STEP_TOKENS}", "--seconds=0", "--epochs=3"
+            commands[name] = ["env", "PYTHONPATH=", python, rival.__file__, name, model, data, *options]
+        return {
+            name: self._start(f"{row}-{name}", [*module, "time", *command], imports_project=True)
+            for name, command in commands.items()
+        }
 
     def kill_all(self) -> None:
         for contender in self.started:
@@ -178,7 +198,11 @@ def measure(bench: Bench, rows: Sequence[str]) -> Iterator[tuple[str, Figures]]:
     import torch
 
     bench.write_inputs(rows)
-    contenders = {row: bench.contenders(row) for row in rows if row != "curves"}
+    contenders = {
+        row: bench.whole_runs(row) if row.endswith("whole_run") else bench.contenders(row)
+        for row in rows
+        if row != "curves"
+    }
     software = {"gpu": torch.cuda.get_device_name(), "python": sys.version.split()[0], "torch": version("torch")}
     if "curves" in rows:
         yield "curves", bench.curves() | software
@@ -190,6 +214,12 @@ def measure(bench: Bench, rows: Sequence[str]) -> Iterator[tuple[str, Figures]]:
         shutil.rmtree(own["ours"].folder / "home", ignore_errors=True)
         if row in PRETRAININGS:
             figures["of_matmul_rate"] = round(figures["ours"].get("tflops", 0) / figures["matmul_tflops"], 3)
+        elif row.endswith("whole_run"):
+            times_s = {name: figures[name]["total_s"] for name in own if "total_s" in figures[name]}
+            if (our_s := times_s.pop("ours", None)) and times_s:
+                figures["of_rival_time"] = round(our_s / min(times_s.values()), 2)
+            for contender in own.values():
+                shutil.rmtree(contender.folder / "export", ignore_errors=True)
         elif fastest := max((figures[name].get("tokens_per_s", 0) for name in own if name != "ours"), default=0):
             figures["over_rival"] = round(figures["ours"].get("tokens_per_s", 0) / fastest, 2)
         yield row, figures | software

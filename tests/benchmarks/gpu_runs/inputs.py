@@ -46,6 +46,7 @@ def _short_lengths(draw: random.Random) -> tuple[int, int]:
 
 
 CHATS: dict[str, tuple[int, Callable[[random.Random], tuple[int, int]]]] = {
+    "few": (300, _short_lengths),
     "short": (2600, _short_lengths),
     "long": (600, lambda draw: (draw.randrange(350, 500), draw.randrange(50, 120))),
 }

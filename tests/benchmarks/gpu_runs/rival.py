@@ -23,17 +23,24 @@ type Conversation = tuple[list[int], list[int]]
 
 
 class Clock:
-    """Counts the steps, and ends the process when the time is over."""
+    """Counts the steps, and ends the process when the time is over. With 0 seconds, it only notes times for whole_run.py."""
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
         self._num_steps = 0
         self._tokens: list[int] = []
         self._began_s = 0.0
+        self._first_step_s = 0.0
+
+    def begin(self) -> None:
+        self._first_step_s = time.time()
 
     def end_step(self, num_tokens: int) -> None:
         import torch
 
+        if not self._seconds:
+            Path("steps.json").write_text(json.dumps([self._first_step_s, time.time()]))
+            return
         self._num_steps += 1
         self._tokens.append(num_tokens)
         if self._num_steps == WARM_UP_STEPS:
@@ -111,12 +118,14 @@ def train_with_unsloth(arguments: argparse.Namespace, clock: Clock) -> None:
     config = trl.SFTConfig(
         output_dir="trainer", per_device_train_batch_size=size, gradient_accumulation_steps=1, learning_rate=5e-4, bf16=True,
         optim="adamw_torch_fused", gradient_checkpointing=False, completion_only_loss=True, save_strategy="no", report_to="none",
-        logging_steps=10_000, disable_tqdm=True, dataset_num_proc=1, num_train_epochs=1,
+        logging_steps=10_000, disable_tqdm=True, dataset_num_proc=1, num_train_epochs=arguments.epochs,
     )  # fmt: skip
     table = datasets.Dataset.from_list(rows)
     trainer = InOrder(model=model, processing_class=tokenizer, train_dataset=table, args=config, callbacks=[Callback()])
     print("without padding:", trainer.args.padding_free)
+    clock.begin()
     trainer.train()
+    model.save_pretrained_merged("export", tokenizer, save_method="merged_16bit")
 
 
 def train_with_peft(arguments: argparse.Namespace, clock: Clock) -> None:
@@ -138,8 +147,10 @@ def train_with_peft(arguments: argparse.Namespace, clock: Clock) -> None:
     model = peft.get_peft_model(base, peft.LoraConfig(r=16, lora_alpha=32, target_modules=adapted_layers(base))).train()
     trained = [weight for weight in model.parameters() if weight.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=5e-4, weight_decay=0, fused=True)
-    data = conversations(transformers.AutoTokenizer.from_pretrained(arguments.model), arguments.data)
-    for batch in similar_lengths(data, batch_size(data, arguments.step_tokens)):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(arguments.model)
+    data = conversations(tokenizer, arguments.data)
+    clock.begin()
+    for batch in arguments.epochs * similar_lengths(data, batch_size(data, arguments.step_tokens)):
         ids = pad_sequence([torch.tensor(prompt + answer) for prompt, answer in batch], batch_first=True)
         is_trained = pad_sequence(
             [torch.arange(len(prompt + answer)) >= len(prompt) for prompt, answer in batch], batch_first=True
@@ -154,6 +165,8 @@ def train_with_peft(arguments: argparse.Namespace, clock: Clock) -> None:
         optimizer.step()
         optimizer.zero_grad()
         clock.end_step(sum(len(prompt + answer) for prompt, answer in batch))
+    model.merge_and_unload().save_pretrained("export")
+    tokenizer.save_pretrained("export")
 
 
 def similar_lengths(data: list[Conversation], size: int) -> list[list[Conversation]]:
@@ -174,6 +187,7 @@ def main() -> None:
     parser.add_argument("--bits", type=int, default=16)
     parser.add_argument("--step-tokens", type=int, required=True)
     parser.add_argument("--seconds", type=float, required=True)
+    parser.add_argument("--epochs", type=int, default=1)
     arguments = parser.parse_args()
     (train_with_unsloth if arguments.tool == "unsloth" else train_with_peft)(arguments, Clock(arguments.seconds))
 
