@@ -1,11 +1,13 @@
 """Homes with a run that is ready for an export."""
 
+import contextlib
 import shutil
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
+from torch.nn import functional as F
 
 from bootstrap.creation.new_run import make_run
 from llm_node.results.chat import Chat
@@ -55,6 +57,16 @@ def checked(trained: TrainedModel, folder: Path, **options: Any) -> ExportCheck:
     _, check = export_and_check(trained, folder, ExportOptions(**options), say=lines.append)
     assert check, lines
     return check
+
+
+@torch.no_grad()
+def loss_with_code_of_card(folder: Path, check: ExportCheck) -> float:
+    variables: dict[str, Any] = {"print": str}
+    with contextlib.chdir(folder):
+        exec(Path("README.md").read_text().partition("```python")[2].partition("```")[0], variables)
+    tokens = torch.cat([*check.batches])
+    logits = variables["model"](input_ids=tokens[:, :-1]).logits.float()
+    return float(F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten()))
 
 
 def answer_of(chat: Chat, question: str) -> str:

@@ -1,6 +1,5 @@
 """The loss that is printed is the loss that `transformers` and `peft` get from the written files."""
 
-import contextlib
 import errno
 import json
 import math
@@ -10,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 import torch
-from torch.nn import functional as F
 
 from llm_node.results import export_check
 from llm_node.results.export import export_model
@@ -22,7 +20,7 @@ from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import kept_files
 from model.formats.pretrained_files import PretrainedFiles, json_file
 from protocol.errors import DataError
-from tests.llm_node.results.exports import checked, started
+from tests.llm_node.results.exports import checked, loss_with_code_of_card, started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 from tests.model.formats.reference_models import DATA
 
@@ -40,16 +38,6 @@ def tuned(folder: Path, family: str, *, rank: int = 2, **changes: Any) -> Traine
     """A fine-tune of a model that was published in bf16."""
     source = publish(folder / "source", family, dtype="bfloat16")
     return started(folder, model=str(source), rank=rank, noise=0.05, heldout_tokens=128, **changes)
-
-
-@torch.no_grad()
-def loss_with_code_of_card(folder: Path, check: ExportCheck) -> float:
-    variables: dict[str, Any] = {"print": str}
-    with contextlib.chdir(folder):
-        exec(Path("README.md").read_text().partition("```python")[2].partition("```")[0], variables)
-    tokens = torch.cat([*check.batches])
-    logits = variables["model"](input_ids=tokens[:, :-1]).logits.float()
-    return float(F.cross_entropy(logits.flatten(0, 1), tokens[:, 1:].flatten()))
 
 
 @pytest.mark.slow

@@ -19,8 +19,7 @@ from llm_node.results.rounding_check import NeedsFloat32Error, check_same_loss
 from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import TrainedModel
 from tests.llm_node.cli.runner import done
-from tests.llm_node.results.exports import checked, started
-from tests.llm_node.results.test_export_check import loss_with_code_of_card
+from tests.llm_node.results.exports import checked, loss_with_code_of_card, started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
 
 
