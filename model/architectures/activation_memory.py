@@ -11,6 +11,8 @@ ATTENTION_BLOCK = 128
 """CPUs compute attention in blocks of this many queries."""
 MAX_BLOCKED_TOKENS = 1024
 """Longer sequences are not computed in blocks, because the attention weights would need too much memory."""
+TILE_TOKENS = 2048
+"""The most tokens in a tile of the feed-forward layer. Each tile converts the weights again, so smaller ones are slower."""
 
 
 def chunk_positions(vocab_size: int, *, is_cpu: bool, is_training: bool = True) -> int:

@@ -20,7 +20,7 @@ from kernels.graphs import upload
 from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.layers.attention import Attention, KeyValueCache
 from model.architectures.layers.attention_mask import Mask, attention_mask, batch_mask, tree_mask
-from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed
+from model.architectures.layers.checkpointing import reserve_activations, run_checkpointed, run_tiled
 from model.architectures.layers.feed_forward import FeedForward
 from model.architectures.layers.loss import HeadInput, HeadLoss, head_logits, head_loss, next_token_loss
 from model.architectures.layers.norm import RMSNorm
@@ -38,6 +38,8 @@ class DecoderLayer(nn.Module):
 
     checkpointing = False
     """Whether this layer uses activation checkpointing. Then the forward pass keeps only the layer's input."""
+    tiling = False
+    """Whether activation checkpointing computes the feed-forward layer in tiles."""
 
     def __init__(self, config: ModelSpec, layer: int) -> None:
         super().__init__()
@@ -53,17 +55,31 @@ class DecoderLayer(nn.Module):
         # Autocast's cache would keep a 16-bit copy of all weights, and share it with the passes of other threads.
         device = hidden.device.type
         with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
+            if self.tiling:
+                rows, addend = run_tiled(self._attend, self.mlp, hidden, tables, mask, cache)
+                return rows.view_as(hidden) + addend.view_as(hidden)
             out: Tensor = run_checkpointed(self.compute, hidden, tables, mask, cache)
         return out
 
     def compute(self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None) -> Tensor:
         """Transform `hidden`, and keep what the backward pass needs."""
-        rows, normed = self.input_layernorm.of_sum(hidden.flatten(0, 1), None)
-        rows, normed = self.post_attention_layernorm.of_sum(
-            rows, self.self_attn(normed, len(hidden), tables, mask, cache)
-        )
+        rows, normed = self._attend(hidden, tables, mask, cache)
         out: Tensor = rows.view_as(hidden) + self.mlp(normed).view_as(hidden)  # FSDP2 takes no view as the result
         return out
+
+    def _attend(
+        self, hidden: Tensor, tables: RotaryTables, mask: Mask, cache: KeyValueCache | None
+    ) -> tuple[Tensor, Tensor]:
+        """The residual stream [B · T, W] after attention, and the input of the feed-forward layer."""
+        rows, normed = self.input_layernorm.of_sum(hidden.flatten(0, 1), None)
+        return self.post_attention_layernorm.of_sum(rows, self.self_attn(normed, len(hidden), tables, mask, cache))
+
+
+def enable_tiling(model: nn.Module) -> None:
+    """Turn on `DecoderLayer.tiling` in all layers."""
+    for module in model.modules():
+        if isinstance(module, DecoderLayer):
+            module.tiling = True
 
 
 def enable_activation_checkpointing(model: nn.Module) -> bool:

@@ -17,7 +17,13 @@ from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.lora import add_adapters, prepare_int8, use_int8
 from model.architectures.streaming import LayerStream, frozen_matrices, place
-from model.architectures.transformer import Stage, Transformer, enable_activation_checkpointing, trained_parameters
+from model.architectures.transformer import (
+    Stage,
+    Transformer,
+    enable_activation_checkpointing,
+    enable_tiling,
+    trained_parameters,
+)
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import Buffer, decode_weights
 from model.hardware.mapped_memory import zeros_on_disk
@@ -136,6 +142,8 @@ def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
     """Turn on the recipe's optimizations, and move the model to its device. Returns the result of `place`."""
     if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
+    if recipe.optimizations.tiling:
+        enable_tiling(model)
     if recipe.optimizations.bf16_weights:
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16()

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import torch
 
+from model.architectures.activation_memory import TILE_TOKENS
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.streaming import gpu_bytes
@@ -27,7 +28,7 @@ from model.training.memory_formulas import (
 )
 from model.training.memory_optimizations import CHEAPEST_FIRST, NO_OPTIMIZATIONS, MemoryOptimizations
 from model.training.optimizer import MAX_PARALLEL_BATCHES
-from protocol.run.manifest import Manifest
+from protocol.run.manifest import Manifest, ModelSpec
 from protocol.run.sizes import exchange_plan
 from protocol.run.step_rule import largest_batch_size
 
@@ -126,21 +127,33 @@ class MemoryEstimate:
         has_adapters = self.manifest.inner.lora_rank > 0
         is_bf16_gpu = self.has_vram and self.precision.dtype == torch.bfloat16
         possible = [*CHEAPEST_FIRST]
+        if self._can_tile:
+            possible += [replace(choice, tiling=True) for choice in possible if choice.checkpointing]
         if not has_adapters and is_bf16_gpu:
-            possible += [replace(choice, bf16_weights=True) for choice in CHEAPEST_FIRST if choice.checkpointing]
+            possible += [replace(choice, bf16_weights=True) for choice in possible if choice.checkpointing]
         if has_adapters:
             num_layers = len(self._model.layers)
             streaming = [replace(choice, num_streamed_layers=num_layers) for choice in possible]
             if is_cpu(self.device):  # streaming is cheaper than checkpointing, because the page cache keeps what fits
                 possible = [choice for choice in possible if not choice.checkpointing] + streaming
             else:  # only a large micro-batch hides the copying
-                possible += [choice for choice in streaming if choice.checkpointing]
+                possible += [choice for choice in streaming if choice.checkpointing and choice.tiling == self._can_tile]
         return possible
+
+    @property
+    def _can_tile(self) -> bool:
+        """Shorter sequences need no tiles, because a smaller micro-batch saves as much."""
+        is_long = self.manifest.sequence_tokens > TILE_TOKENS
+        return is_long and isinstance(self.manifest.model, ModelSpec) and not is_cpu(self.device)
 
     @property
     def _offloading_optimizations(self) -> MemoryOptimizations:
         return MemoryOptimizations(
-            quantized_state=True, checkpointing=True, bf16_weights=True, num_streamed_layers=len(self._model.layers)
+            quantized_state=True,
+            checkpointing=True,
+            tiling=self._can_tile,
+            bf16_weights=True,
+            num_streamed_layers=len(self._model.layers),
         )
 
     @functools.cached_property
@@ -187,11 +200,12 @@ class MemoryEstimate:
         num_in_ram = 0 if self.has_vram else count_trained(self._model)
         averaging = num_in_ram * (self.manifest.sync.state_bytes + payload_bytes_per_weight(self.manifest))
         total = formulas.model_bytes() + averaging + self._library_bytes(optimizations)
-        total += self._gpu_batch_bytes() if self.has_vram else self._data_bytes()
+        if self.has_vram:
+            return total + self._gpu_batch_bytes() + formulas.working_gpu_bytes(micro_batch_size)
         step = formulas.step_bytes(micro_batch_size)
         copy = _COPY_BYTES * num_in_ram
         # The copy is one large array. It reuses the memory of a step only if a step needs at least twice as much.
-        return total + max(step, copy + min(step, copy))
+        return total + self._data_bytes() + max(step, copy + min(step, copy))
 
     def min_bytes(self) -> float:
         """The lowest `needed_bytes` of all `possible_optimizations`."""

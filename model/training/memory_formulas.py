@@ -7,10 +7,12 @@ from dataclasses import dataclass, replace
 import torch
 
 from kernels import frozen_matrix
+from kernels.graphs import MAX_GRAPHS
 from kernels.grouped_matmul import GPU_CHUNK_VALUES
 from model.architectures.activation_memory import (
     ATTENTION_BLOCK,
     MAX_BLOCKED_TOKENS,
+    TILE_TOKENS,
     attention_bytes,
     chunk_positions,
     layer_activation_bytes,
@@ -57,6 +59,10 @@ _LISTED_SHARD_BYTES = 512
 """A shard's entries in the tables of the downloads, and in an audit's copy of the list."""
 _GRAPH_BYTES = 96 << 10
 """The objects that autograd keeps for one layer, however small that is."""
+_PLANNED_TOKEN_BYTES = 4 * 4
+"""A token of a `Batch` has an id, a position, a target and the target's place, each in int32."""
+_STAGED_CHUNK_VALUES = 1 << 20
+"""The result of an exchange is added to a GPU's weights in chunks of this size (node/computing/staging.py)."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -122,6 +128,21 @@ class MemoryFormulas:
         """The streamed layers' inputs for one sequence, which a GPU keeps in host memory."""
         return self.hidden_bytes() * self.optimizations.num_streamed_layers * has_own_memory(self.device)
 
+    def working_gpu_bytes(self, micro_batch_size: int) -> float:
+        """The VRAM besides `model_bytes`, for steps and for adding the result of an exchange between them.
+
+        Graphs keep the memory of a step between steps, and each keeps its batch. An evaluation that does not fit beside
+        them releases them. Streamed layers have no graphs.
+        """
+        step = self.step_bytes(micro_batch_size)
+        slice_values = count_trained(self.part) / exchange_plan(self.manifest).num_slices
+        # Stochastic rounding makes two more arrays.
+        staging = (12 if self.optimizations.bf16_weights else 4) * min(slice_values, _STAGED_CHUNK_VALUES)
+        if self.optimizations.num_streamed_layers:
+            return max(step, staging)
+        num_graphs = MAX_GRAPHS if self.manifest.may_have_conversations else 2  # text has a full and a last micro-batch
+        return step + staging + num_graphs * _PLANNED_TOKEN_BYTES * micro_batch_size * self.length
+
     def step_bytes(self, micro_batch_size: int) -> float:
         """The memory that a step needs for a short time, first for the gradient and then for the optimizer."""
         num_parts = min(micro_batch_size, self.num_threads)
@@ -130,6 +151,11 @@ class MemoryFormulas:
         head = self.head_bytes(micro_batch_size * self.length // num_parts)
         if self.optimizations.offloading:  # no layer keeps anything while the head computes
             return max(layers, head + 3 * micro_batch_size * self.hidden_bytes(), self.optimizer_bytes())
+        if self.optimizations.tiling:  # the layers keep only their inputs while the head computes
+            inputs = micro_batch_size * ((4 + len(self.part.layers)) * self.hidden_bytes() - self.host_input_bytes())
+            masks = micro_batch_size * mask_bytes(self.length, value_bytes=self.precision.dtype.itemsize)
+            # A tied head's gradient waits for that of the embedding.
+            return max(layers + self.head_bytes(0), head + inputs + masks, self.optimizer_bytes())
         return max(layers + num_parts * head, self.optimizer_bytes())
 
     def graph_bytes(self) -> int:
@@ -146,7 +172,19 @@ class MemoryFormulas:
         if is_cpu(self.device):
             kept += min(self._temporary_attention_bytes(), _MAX_HEAP_ARRAY_BYTES)
             return micro_batch_size * kept * (_CPU_PEAK_WITH_CHECKPOINTING if checkpointing else CPU_PEAK)
-        return micro_batch_size * (kept + (layer / 2 if self.has_fused_attention else layer))
+        gradients = 0.5 if self.has_fused_attention else 1.0
+        total = micro_batch_size * (kept + gradients * layer)
+        if self.optimizations.tiling:
+            total -= (1 + gradients) * self._other_tiles_bytes(micro_batch_size * self.length)
+        return total
+
+    def _other_tiles_bytes(self, num_tokens: int) -> int:
+        """The part of `saved_bytes` that tiling saves: four arrays as wide as the feed-forward layer, in all tiles but one."""
+        config = self.manifest.model
+        if not isinstance(config, ModelSpec) or is_cpu(self.device):
+            return 0
+        token_bytes = (4 * self.precision.dtype.itemsize - self.precision.int8) * config.intermediate_size
+        return token_bytes * max(0, num_tokens - TILE_TOKENS)
 
     def _temporary_attention_bytes(self) -> float:
         """Eager and blocked attention have several copies of one sequence's attention weights at a time, besides the saved ones."""
@@ -223,7 +261,8 @@ class MemoryFormulas:
             largest = min(largest, 2 * frozen_matrix.CHUNK_VALUES) if is_cpu(self.device) else largest
             converted = max(converted, self.precision.dtype.itemsize * max(largest, self._converted_expert_values()))
         if self.optimizations.checkpointing:  # the gradient of a whole layer is computed before it is added
-            return converted + (4 + 2 * self._converts_weights()) * sum(map(count_trained, layers)) / len(layers)
+            per_weight = 4 + 2 * self._converts_weights() + 4 * self.optimizations.tiling  # a tile's, and their sum
+            return converted + per_weight * sum(map(count_trained, layers)) / len(layers)
         return max(converted, 4 * largest) + self.kept_weight_bytes()
 
     def _converted_expert_values(self) -> int:
@@ -271,6 +310,7 @@ class MemoryFormulas:
         config = self.manifest.model
         one_sequence = replace(self, length=num_tokens, precision=FP32)
         layer = one_sequence.saved_bytes()[0] + one_sequence._temporary_attention_bytes()
+        layer -= one_sequence._other_tiles_bytes(num_tokens)
         positions = min(num_tokens, chunk_positions(config.vocab_size, is_cpu=is_cpu(self.device), is_training=False))
         num_copies = 3 if isinstance(part, WrappedModel) and part.findings.logit_cap else 2
         logits = num_copies * 4 * config.vocab_size * positions

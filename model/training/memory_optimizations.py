@@ -10,6 +10,8 @@ class MemoryOptimizations:
     Args:
         quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
         checkpointing: activation checkpointing. A step takes a third longer.
+        tiling: with checkpointing, our decoder computes the feed-forward layer in tiles of tokens. The gradients change
+            only by rounding.
         bf16_weights: weights and gradients are in bf16; only for runs without adapters. This changes the results a little.
         num_streamed_layers: the weights of this many layers are not kept on the device, but read in each pass
             (model/architectures/streaming.py). The results do not change.
@@ -17,6 +19,7 @@ class MemoryOptimizations:
 
     quantized_state: bool = False
     checkpointing: bool = False
+    tiling: bool = False
     bf16_weights: bool = False
     num_streamed_layers: int = 0
 
@@ -35,6 +38,7 @@ class MemoryOptimizations:
         ways = {
             "8-bit optimizer state": self.quantized_state,
             "activation checkpointing": self.checkpointing,
+            "tiling": self.tiling,
             "bf16 weights": self.bf16_weights,
             "offloading to RAM" if self.offloading else "layer streaming": self.num_streamed_layers > 0,
         }

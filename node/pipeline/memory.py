@@ -71,7 +71,7 @@ class StageEstimate(MemoryEstimate):
         return False
 
     def possible_optimizations(self) -> list[MemoryOptimizations]:
-        possible = (replace(choice, num_streamed_layers=0) for choice in super().possible_optimizations())
+        possible = (replace(choice, tiling=False, num_streamed_layers=0) for choice in super().possible_optimizations())
         return [*dict.fromkeys(possible)]
 
     def possible_micro_batch_sizes(self) -> range:

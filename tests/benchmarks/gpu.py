@@ -4,6 +4,7 @@ Speeds count real tokens, and include the time between steps. Fine-tunes train L
 weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our default (gpu_runs/rival.py).
 
     ours, unsloth, peft     tokens_per_s, tokens_per_step, and vram_gib, the most that torch has reserved in the training process
+    estimate_gib            in `ours`: the VRAM that the peer has planned with, including its margin
     over_rival              our speed, divided by that of the faster rival
     chat                    tokens/s of one answer of 1.7B with adapters, and the same in transformers (gpu_runs/chat.py)
     of_matmul_rate          pretraining: the model's operations per second, divided by the rate of one large bf16 matmul
@@ -47,11 +48,12 @@ _CURVE_TOKENS = CURVE_STEPS * 1024
 
 @dataclass(frozen=True)
 class FineTune:
-    """A key of SHAPES, the bits of the frozen weights, and a key of CHATS."""
+    """A key of SHAPES, the bits of the frozen weights, and a key of CHATS. `vram_bytes` limits only ours."""
 
     shape: str
     bits: int = 16
     chats: str = "short"
+    vram_bytes: int = 0
 
 
 FINE_TUNES = {
@@ -64,6 +66,7 @@ FINE_TUNES = {
     "experts": FineTune("experts", bits=4),
     "qwen3.5": FineTune("qwen3.5"),
     "0.6b_long": FineTune("0.6b", chats="long"),
+    "8b_in_8_gb": FineTune("8b", bits=4, chats="longest", vram_bytes=8 * 10**9),
 }
 CHAT_SHAPE = "1.7b"
 CHAT_TOOLS = "ours", "transformers", "transformers_compiled"
@@ -106,11 +109,8 @@ class Bench:
             return {tool: self._start(f"chat-{tool}", [*command, tool], imports_project=True) for tool in CHAT_TOOLS}
         tune = FINE_TUNES[row]
         model, data = self._folder / "models" / tune.shape, self._folder / f"{tune.chats}.jsonl"
-        found = {
-            "ours": self._ours(
-                row, OUR_S, "--model", model, "--lora", "16", "--base-bits", str(tune.bits), "--data", data
-            )
-        }
+        own = "--model", model, "--lora", "16", "--base-bits", str(tune.bits), "--data", data
+        found = {"ours": self._ours(row, OUR_S, *own, vram_bytes=tune.vram_bytes)}
         options = f"--bits={tune.bits}", f"--step-tokens={STEP_TOKENS}", f"--seconds={RIVAL_S}"
         for name in self._arguments.rivals:
             python = self._arguments.unsloth_python if name == "unsloth" else sys.executable
@@ -161,8 +161,8 @@ class Bench:
             (run.folder / GO).touch()
         return {variant: _in_parts(run.take_turn()["losses"]) for variant, run in runs.items()}
 
-    def _ours(self, name: str, seconds: float, *options: str | Path) -> Contender:
-        probe = sys.executable, "-m", "tests.benchmarks.gpu_runs.probe", str(seconds)
+    def _ours(self, name: str, seconds: float, *options: str | Path, vram_bytes: int = 0) -> Contender:
+        probe = "env", f"VRAM_BYTES={vram_bytes}", sys.executable, "-m", "tests.benchmarks.gpu_runs.probe", str(seconds)
         return self._start(
             name, [*probe, "train", *options, "--home", "home", "--output", "export", *NETWORK], imports_project=True
         )

@@ -129,7 +129,7 @@ def join(
             "--save-memory",
             rich_help_panel=MACHINE_SECTION,
             help="Train more slowly with the least memory, even if more is free: 8-bit optimizer state, activation "
-            "checkpointing, bf16 weights on a GPU or layer streaming, and sharding in a cluster.",
+            "checkpointing, tiling and bf16 weights on a GPU or layer streaming, and sharding in a cluster.",
         ),
     ] = False,
     compile: CompileOption = True,

@@ -12,8 +12,10 @@ from contextvars import ContextVar
 from typing import Any
 
 import torch
+from torch import Tensor
 from torch.utils.checkpoint import checkpoint
 
+from model.architectures.activation_memory import TILE_TOKENS
 from protocol.helpers.heap import anonymous_bytes, trim_heap
 
 MAX_GROWTH_BYTES = 64 << 20
@@ -48,7 +50,7 @@ def activation_budget(num_tokens: int) -> Iterator[None]:
         _spare_tokens.reset(previous)
 
 
-def reserve_activations(hidden: torch.Tensor) -> bool:
+def reserve_activations(hidden: Tensor) -> bool:
     """Subtract a layer's input [..., width] from the `activation_budget`. Returns whether it fits."""
     _spare_tokens.set(_spare_tokens.get() - hidden.shape[:-1].numel())
     if fits := _spare_tokens.get() >= 0:
@@ -65,3 +67,30 @@ def run_checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
         return compute(*inputs)
 
     return checkpoint(in_both_passes, *arguments, use_reentrant=False, preserve_rng_state=False)
+
+
+def run_tiled(
+    attend: Callable[..., tuple[Tensor, Tensor]], feed_forward: Callable[[Tensor], Tensor], *arguments: Any
+) -> tuple[Tensor, Tensor]:
+    """Like `run_checkpointed`, but the backward pass has the activations of `feed_forward` for only one tile of tokens
+    at a time, as in StreamBP (arXiv 2506.03077). It repeats no more work than `run_checkpointed` does.
+
+    Args:
+        attend: takes `arguments`. Returns the residual stream, and the input [tokens, width] of `feed_forward`.
+        feed_forward: transforms each token separately.
+
+    Returns:
+        The residual stream, and the output of `feed_forward`.
+    """
+    is_repeated = False
+
+    def compute(*inputs: Any) -> tuple[Tensor, list[Tensor]]:
+        rows, normed = attend(*inputs)
+        size = min(TILE_TOKENS, math.ceil(len(normed) / 2))  # so the short batch of a trial also has several tiles
+        # The backward pass needs only the tiles' inputs from here. Each tile repeats its own work when its turn comes.
+        of_tile = Tensor.detach if is_repeated else feed_forward
+        return rows, [run_checkpointed(of_tile, tile) for tile in torch.split(normed, size)]
+
+    rows, tiles = run_checkpointed(compute, *arguments)
+    is_repeated = True
+    return rows, torch.cat(tiles)

@@ -49,6 +49,7 @@ CHATS: dict[str, tuple[int, Callable[[random.Random], tuple[int, int]]]] = {
     "few": (300, _short_lengths),
     "short": (2600, _short_lengths),
     "long": (600, lambda draw: (draw.randrange(350, 500), draw.randrange(50, 120))),
+    "longest": (200, lambda draw: (2800, 2800)),  # nearly 8,192 tokens
 }
 """The number of conversations, and the words of a question and its answer. The short ones are spread like Alpaca's."""
 

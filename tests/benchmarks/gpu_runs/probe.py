@@ -3,7 +3,7 @@
     python -m tests.benchmarks.gpu_runs.probe SECONDS train ...
 
 After the warm-up, it measures for this many seconds, or until the last step. With 0, it reports the losses of the whole run.
-With the variable PROFILE, it then prints the slowest kernels of a step.
+With the variable PROFILE, it then prints the slowest kernels of a step. VRAM_BYTES limits the free VRAM.
 """
 
 import asyncio
@@ -55,8 +55,12 @@ class _Steps:
         import torch
 
         from llm_node.estimate.forecast import flops_per_token
+        from model.training.memory_estimate import MEMORY_MARGIN, MemoryEstimate
 
         manifest = trainer.manifest
+        recipe = trainer.backend.recipe
+        estimate = MemoryEstimate(manifest, device=recipe.device, precision=recipe.precision)
+        needed_bytes = estimate.needed_bytes(recipe.optimizations, micro_batch_size=recipe.micro_batch_size)
         attention_flops = 6 * manifest.model.num_layers * manifest.model.hidden_size * manifest.sequence_tokens
         tokens = self._tokens[self._first : -1]
         times_s = self._times_s[self._first :]
@@ -71,7 +75,8 @@ class _Steps:
                 speed * (flops_per_token(manifest) + attention_flops * (not manifest.inner.lora_rank)) / 1e12
             ),
             "vram_gib": round(torch.cuda.max_memory_reserved() / 2**30, 1),
-            "mode": trainer.backend.recipe.mode,
+            "estimate_gib": round(MEMORY_MARGIN * needed_bytes / 2**30, 1),
+            "mode": recipe.mode,
         }
 
 
@@ -100,9 +105,14 @@ def _profile(step: Any) -> None:
 
 
 def _watch(steps: _Steps) -> None:
+    import torch
+
     from model.training.trainer import FullModelTrainer
     from node.rounds.loop import RoundLoop
+    from tests.gpu.real_gpu import limit_memory
 
+    if vram_bytes := int(os.environ.get("VRAM_BYTES", "0")):
+        limit_memory(torch.device("cuda", 0), vram_bytes)
     real_step, real_run = FullModelTrainer.step, RoundLoop.run
 
     def step(trainer: Any, sequences: Any, **options: Any) -> Generator[None, None, Any]:
