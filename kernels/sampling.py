@@ -8,6 +8,7 @@ N texts, V vocabulary.
 
 from dataclasses import dataclass
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -15,16 +16,6 @@ MIN_TEMPERATURE = 1e-6
 """Below this, decoding is greedy. Dividing by it could give infinity."""
 _DRAWS = 1 << 24
 """fp32 holds each integer below this."""
-
-
-def draw(source: torch.Generator) -> int:
-    """The random number for one token."""
-    return int(torch.rand((), generator=source) * _DRAWS)
-
-
-def _likeliest(logits: Tensor) -> Tensor:
-    """On a CPU, numpy finds it many times faster than torch."""
-    return torch.from_numpy(logits.detach().numpy().argmax(axis=1)) if logits.is_cpu else logits.argmax(dim=1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,12 +34,27 @@ class TokenChoice:
     def __call__(self, logits: Tensor, draws: Tensor) -> Tensor:
         """For fp32 `logits` [N, V] and a `draw` for each row, int64 [N, 2]: the token, and whether it is nearly tied.
         This does not wait for a GPU."""
-        tokens = _likeliest(logits) if self.temperature < MIN_TEMPERATURE else self._sample(logits, draws)
+        tokens = logits.argmax(dim=1) if self.temperature < MIN_TEMPERATURE else self._sample(logits, draws)
         if not self.tie_tolerance:
             return torch.stack((tokens, torch.zeros_like(tokens)), dim=1)
         first, second = logits.topk(2).values.unbind(dim=1)
         is_clear = first - second > self.tie_tolerance * logits.abs().amax(dim=1)  # not if a value is not finite
         return torch.stack((tokens, (~is_clear).long()), dim=1)
+
+    def draw(self, source: torch.Generator) -> int:
+        """The random number for one token. Greedy decoding needs none."""
+        return 0 if self.temperature < MIN_TEMPERATURE else int(torch.rand((), generator=source) * _DRAWS)
+
+    def on_host(self, logits: Tensor, draw: int) -> list[int]:
+        """Like a call, for the logits [V] of one text in RAM."""
+        if self.temperature >= MIN_TEMPERATURE:
+            return self(logits[None], torch.tensor([draw]))[0].tolist()
+        values = logits.detach().numpy()  # numpy searches them many times faster than torch
+        token = int(values.argmax())
+        if not self.tie_tolerance:
+            return [token, 0]
+        lead = float(values[token]) - float(np.delete(values, token).max())
+        return [token, int(not lead > self.tie_tolerance * float(np.abs(values).max()))]
 
     def _sample(self, logits: Tensor, draws: Tensor) -> Tensor:
         probabilities = torch.softmax(logits / self.temperature, dim=1)

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from kernels.sampling import MIN_TEMPERATURE, TokenChoice, draw
+from kernels.sampling import MIN_TEMPERATURE, TokenChoice
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import matmul_dtype
 from model.architectures.replayed_reader import ReplayedReader
@@ -97,7 +97,7 @@ def generate(
         return _continue_replayed(model, list(prompt_tokens), max_tokens, choice, source)
 
     def choose(logits: Tensor) -> int:
-        return _choose_on_host(choice, logits, draw(source))[0]
+        return choice.on_host(logits, choice.draw(source))[0]
 
     can_resume = model.device.type == "cpu" and (isinstance(model, Transformer) or model.findings.takes_tree)
     return _continue(model, list(prompt_tokens), max_tokens, choose, cache if can_resume else None)
@@ -142,7 +142,7 @@ def _continue_replayed(
             reader.read(pending[: reader.max_rows], {})
             del pending[: reader.max_rows]
         for _ in range(count):
-            ((token, _),) = reader.read(pending, {len(pending) - 1: draw(source)})
+            ((token, _),) = reader.read(pending, {len(pending) - 1: choice.draw(source)})
             pending = [BatchToken(token, 0, len(text))]
             text.append(token)
             yield token
@@ -222,7 +222,7 @@ class _Texts:
         while pending and self._has_time():
             chunk, pending = pending[:size], pending[size:]
             rows = [row for row, token in enumerate(chunk) if token.position >= len(self.prompts[token.text]) - 1]
-            chosen = read(chunk, {row: draw(self._sources[chunk[row].text]) for row in rows})
+            chosen = read(chunk, {row: self.choice.draw(self._sources[chunk[row].text]) for row in rows})
             for row, (token, is_tied) in zip(rows, chosen, strict=True):
                 _, text, position = chunk[row]
                 if is_tied:
@@ -240,7 +240,7 @@ class _Texts:
         """Like `ReplayedReader.read`."""
         hidden = read(tokens)
         rows = model.head_logits(hidden[[*draws]]).cpu() if draws else []
-        return [_choose_on_host(self.choice, *pair) for pair in zip(rows, draws.values(), strict=True)]
+        return [self.choice.on_host(*pair) for pair in zip(rows, draws.values(), strict=True)]
 
     def write_padded(self, model: WrappedModel) -> None:
         """Each text has a row. A finished one repeats its last token, because not every kind of cache can drop a row."""
@@ -259,7 +259,7 @@ class _Texts:
                 pass
 
     def _choose(self, text: int, logits: Tensor) -> int:
-        token, is_tied = _choose_on_host(self.choice, logits, draw(self._sources[text]))
+        token, is_tied = self.choice.on_host(logits, self.choice.draw(self._sources[text]))
         if is_tied:
             self.tied.add(text)
         return token
@@ -282,8 +282,3 @@ def _with_common_prefix(prompts: Sequence[Sequence[int]]) -> list[BatchToken]:
     for text, prompt in enumerate(prompts):
         tokens += [BatchToken(prompt[place], text, place) for place in range(num_common, len(prompt))]
     return tokens
-
-
-def _choose_on_host(choice: TokenChoice, logits: Tensor, number: int) -> list[int]:
-    """The result of `choice` for the logits [V] of one text, and its random number."""
-    return choice(logits[None], torch.tensor([number]))[0].tolist()

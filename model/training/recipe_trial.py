@@ -24,7 +24,7 @@ from kernels.blockwise import dequantize_nf4
 from kernels.checks import has_graphs
 from kernels.frozen_matrix import FrozenMatrix, fits_nf4
 from kernels.graphs import Graphs
-from kernels.sampling import TokenChoice, draw
+from kernels.sampling import TokenChoice
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
 from model.architectures.compiling import LayerCompiler
 from model.architectures.initial_weights import initialise
@@ -210,7 +210,7 @@ class RecipeTrial:
             count, length = texts.shape
             with torch.autocast("cpu", enabled=False):
                 expected = plain.logits(texts).transpose(0, 1).flatten(0, 1)
-            draws = [draw(source) for _ in expected]
+            draws = [choice.draw(source) for _ in expected]
             rows = []
             with precision.autocast(self.device):
                 sizes = {"num_texts": count, "num_prompt_tokens": count, "num_new_tokens": count * length}
