@@ -239,7 +239,7 @@ class _Texts:
     ) -> list[list[int]]:
         """Like `ReplayedReader.read`."""
         hidden = read(tokens)
-        rows = model.head_logits(hidden[[*draws]]).cpu() if draws else []
+        rows = [*model.head_logits(hidden[[*draws]]).cpu()] if draws else []
         return [self.choice.on_host(*pair) for pair in zip(rows, draws.values(), strict=True)]
 
     def write_padded(self, model: WrappedModel) -> None:

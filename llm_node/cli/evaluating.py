@@ -83,7 +83,7 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
     note_results(
         trained,
         [(result.name, result.trained.mean, result.score) for result in (total, *others)],
-        general=general and general.num_correct,
+        general=None if general is None else general.num_correct,
     )
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
     pairs = pair_scores(trained, request.sources, reading=request.reading, max_tokens=request.max_tokens)

@@ -52,7 +52,9 @@ def pair_scores(
     """The scores of a run with DPO on its held-out set, and on each source that has pairs; empty for other runs."""
     if not trained.manifest.dpo_beta:
         return {}
-    scores = {trained.manifest.evaluation_set: LossSum.total(objective_losses(trained, objective_batches(trained)))}
+    scores: dict[str, LossSum] = {
+        trained.manifest.evaluation_set: LossSum.total(objective_losses(trained, objective_batches(trained)))
+    }
     for source in sources:
         report = ReadReport()
         num_chars = USUAL_CHARS_PER_TOKEN * max_tokens

@@ -208,4 +208,4 @@ def general_score(model: TrainedModel) -> Proportion | None:
         quiz = GeneralQuiz(model, prompter)
         ask(model, prompter, quiz.for_trained)
     answers = quiz.result()
-    return answers and Proportion(answers.num_correct, len(GENERAL_QUESTIONS))
+    return None if answers is None else Proportion(answers.num_correct, len(GENERAL_QUESTIONS))

@@ -96,7 +96,7 @@ class PretrainedFiles:
     def allowed(self) -> Self:
         """A copy with only known keys and checked values, and with licences that are safe to show in a terminal."""
         files = dict(self.files)
-        notes = []
+        notes: list[str] = []
         for name, data in sorted(self.files.items()):
             if name in SETTINGS_FILES:
                 kept, dropped = allowed_settings(self.settings(name), file=name)

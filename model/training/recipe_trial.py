@@ -211,7 +211,7 @@ class RecipeTrial:
             with torch.autocast("cpu", enabled=False):
                 expected = plain.logits(texts).transpose(0, 1).flatten(0, 1)
             draws = [choice.draw(source) for _ in expected]
-            rows = []
+            rows: list[list[int]] = []
             with precision.autocast(self.device):
                 sizes = {"num_texts": count, "num_prompt_tokens": count, "num_new_tokens": count * length}
                 reader = ReplayedReader(model, choose, **sizes)

@@ -38,6 +38,8 @@ class Compute(ABC):
 
     duty = 1.0
     """The fraction of the time in which `timed` may compute, which is how all training runs. Simulations ignore it."""
+    uses_spare_ram = True
+    """Whether work may take free RAM beyond the memory estimate. Not if the owner has given a limit."""
     _released: asyncio.Event | None = None
     """Exists inside `between_micro_batches`, and is set at its end."""
 
@@ -138,9 +140,9 @@ class ThreadCompute(Compute):
         )
         self._thread = threading.local()
         self._calls: set[Future[Any]] = set()
-        """Those of the compute thread that have not ended."""
+        """The calls on the compute thread that have not ended."""
         self._steps: set[Future[Any]] = set()
-        """Those of them that are `timed`."""
+        """The `timed` calls among them."""
         self._background_calls: set[Future[Any]] = set()
         self._timed_since_s = 0.0
         self._resting = asyncio.Lock()

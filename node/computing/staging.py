@@ -14,12 +14,11 @@ from torch import Tensor
 from kernels.stochastic_rounding import write_rounded
 from model.hardware.devices import has_own_memory, record_event
 from model.hardware.memory import free_memory_bytes
+from model.training.memory_formulas import STAGED_CHUNK_VALUES
 
 RAM_FACTOR = 4
 """Staging needs this many times its size in free RAM. torch rounds pinned memory up to a power of two, and half of the
 free RAM stays with the owner."""
-_CHUNK = 1 << 20
-"""Number of weights that are added at a time, because a GPU may have no room for a second copy of a slice."""
 
 
 def can_stage(device: torch.device, num_bytes: int) -> bool:
@@ -46,11 +45,13 @@ class StagedCopy:
 
 def queue_addition(theta: Tensor, difference: Tensor) -> None:
     """θ ← θ + `difference`, which is fp32 and pinned. Call this on the compute thread."""
-    for weights, change in zip(torch.split(theta, _CHUNK), torch.split(difference, _CHUNK), strict=True):
+    for weights, change in zip(
+        torch.split(theta, STAGED_CHUNK_VALUES), torch.split(difference, STAGED_CHUNK_VALUES), strict=True
+    ):
         write_rounded(weights, change.to(theta.device, non_blocking=True).add_(weights))
 
 
 def release_pinned_memory() -> None:
     """Give the RAM of deleted copies back to the system."""
-    if torch.cuda.is_initialized():
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
         torch.accelerator.empty_host_cache()

@@ -226,11 +226,13 @@ class ShardSource(BatchSource):
     skip data while the bootstrap node, which has all shards, is offline.
     """
 
-    def __init__(self, supply: ShardSupply, *, choice: WorkUnitChoice, progress: Progress) -> None:
+    def __init__(
+        self, supply: ShardSupply, *, choice: WorkUnitChoice, progress: Progress, uses_spare_ram: bool = True
+    ) -> None:
         super().__init__(choice, progress)
         self._supply = supply
         supply.on_shortage = self._note_supply
-        self._shards = OpenShards(supply, choice)
+        self._shards = OpenShards(supply, choice, uses_spare_ram=uses_spare_ram)
 
     def stop_downloads(self) -> None:
         self._supply.stop_downloads()
@@ -292,6 +294,7 @@ async def open_source(
     has_noise: bool = False,
     affordable_tokens: int = 0,
     is_organisers_own: bool = False,
+    uses_spare_ram: bool = True,
 ) -> tuple[BatchSource, Tokens]:
     """Download the data that training needs before the first step.
 
@@ -302,6 +305,7 @@ async def open_source(
             one. So nothing is held out or measured.
         affordable_tokens: see `length_limit`.
         is_organisers_own: see `WorkUnitChoice`.
+        uses_spare_ram: whether more shards stay open if RAM is free.
 
     Returns:
         The batch source and the held-out tokens [T].
@@ -367,7 +371,7 @@ async def open_source(
             choice.follow(DataPlan.initial(manifest))
         updates = DataUpdates(node, choice=choice, supply=supply, read=read)
         await updates.follow()
-        source = ShardSource(supply, choice=choice, progress=progress)
+        source = ShardSource(supply, choice=choice, progress=progress, uses_spare_ram=uses_spare_ram)
         source.updates = updates
     return source, heldout
 

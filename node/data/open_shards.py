@@ -33,7 +33,8 @@ MAX_AHEAD = 8
 class OpenShards:
     """The open shards of one peer."""
 
-    def __init__(self, supply: ShardSupply, choice: WorkUnitChoice) -> None:
+    def __init__(self, supply: ShardSupply, choice: WorkUnitChoice, *, uses_spare_ram: bool) -> None:
+        self._uses_spare_ram = uses_spare_ram
         self._supply = supply
         self._choice = choice
         self._windows: dict[BlobId, dict[int, Windows]] = {}
@@ -92,7 +93,8 @@ class OpenShards:
             for blob, epochs in self._windows.items()
         }
         open_bytes, max_bytes = sum(sizes.values()), float(OPEN_SHARDS_BYTES)
-        if open_bytes > max_bytes and self._choice.units.num_parts > 1:  # otherwise one work unit is a whole shard
+        is_read_again = self._choice.units.num_parts > 1  # otherwise one work unit is a whole shard
+        if open_bytes > max_bytes and is_read_again and self._uses_spare_ram:
             max_bytes += SPARE_RAM_FRACTION * free_memory_bytes()
         for blob in [*sizes][:-1]:
             if open_bytes > max_bytes:

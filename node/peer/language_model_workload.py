@@ -130,6 +130,7 @@ async def open_data(
                 local_data=options.local_data,
                 reading=options.reading,
                 has_noise=bool(options.noise),
+                uses_spare_ram=not options.memory_bytes,
                 is_organisers_own=options.is_organisers_own,
                 affordable_tokens=affordable_tokens,
             )

@@ -82,6 +82,7 @@ class MemoryBudget:
         self._manifest = manifest
         self._options = options
         self._compute = compute
+        compute.uses_spare_ram = not options.memory_bytes
         self.estimate = options.estimate_memory(manifest, estimate_type)
         """The latest measurement, for the next training phase."""
         if not fits_when_idle(self.estimate) and (problem := shortage(self.estimate)):

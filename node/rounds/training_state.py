@@ -166,7 +166,10 @@ class TrainingState:
 
     def can_stage(self) -> bool:
         """Whether averaging should run beside the steps. It needs two copies of a slice in fp32."""
-        return can_stage(self.flat.theta.device, 2 * self.replica.slices[-1].base.nbytes)
+        return self._has_room_for(2 * self.replica.slices[-1].base.nbytes)
+
+    def _has_room_for(self, num_bytes: int) -> bool:
+        return self._compute.uses_spare_ram and can_stage(self.flat.theta.device, num_bytes)
 
     def end_round(
         self, next_round: int, *, is_alone: bool = False, on_copied: Callable[[], object] = lambda: None
@@ -363,9 +366,8 @@ class TrainingState:
     def stage(self, tensors: Mapping[str, Tensor]) -> StagedCopy | None:
         """Copy those tensors of a checkpoint that a step changes. None if they must be written before the next step."""
         changing = {name: tensor for name, tensor in tensors.items() if not name.startswith(("replica.", "ema"))}
-        device = self.flat.theta.device
-        if can_stage(device, sum(tensor.nbytes for tensor in changing.values())):
-            return StagedCopy(changing, device)
+        if self._has_room_for(sum(tensor.nbytes for tensor in changing.values())):
+            return StagedCopy(changing, self.flat.theta.device)
         return None
 
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:

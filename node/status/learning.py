@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from itertools import groupby, pairwise
 from statistics import median
 
-from node.status.document import Curve, Learning, RunStatus, SwarmStatus, Verdict
+from node.status.document import Curve, CurvePoint, Learning, RunStatus, SwarmStatus, Verdict
 
 MIN_FALL = 0.005
 """A fraction of the first loss. Smaller changes are noise."""
@@ -48,9 +48,10 @@ def _is_unmeasured(curve: Curve, swarm: SwarmStatus) -> bool:
 
 def _heldout_losses(curve: Curve, swarm: SwarmStatus) -> list[float]:
     """A peer's copy of the curve may lack its end, and the final model may be an earlier checkpoint."""
+    sources: list[CurvePoint | SwarmStatus] = [*curve.kept_points, swarm]
     by_round = {
         round: loss
-        for source in (*curve.kept_points, swarm)
+        for source in sources
         if (round := source.heldout_round) is not None and (loss := source.heldout_loss) is not None
     }
     losses = [by_round[round] for round in sorted(by_round)]

@@ -4,6 +4,7 @@ They count in no figure. But they are listed, because a peer that just vanished 
 """
 
 from collections import Counter
+from typing import Any
 
 from node.status.document import MAX_INVITATIONS, InvitationStatus, PeerStatus
 from node.status.machines import SeenMachine, fold_machines
@@ -46,6 +47,7 @@ class RevokedPeers:
 
     def _status(self, machine: SeenMachine, now_s: float) -> PeerStatus:
         record = machine.record
+        no_claims: dict[str, Any] = dict.fromkeys(_CLAIMS, 0)
         return PeerStatus(
             peer=record.peer,
             name=record.name,
@@ -53,7 +55,7 @@ class RevokedPeers:
             state="revoked",
             version=record.version,
             stages=[],
-            **dict.fromkeys(_CLAIMS, 0),
+            **no_claims,
             train_loss=None,
             heldout_loss=None,
             heldout_round=None,

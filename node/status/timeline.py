@@ -151,7 +151,7 @@ class Timeline:
         target = control.rollback or RollbackTarget(round=control.reached_round, approved_at_s=now_s)
         name = "the start" if target.approved_at_s is None else f"round {target.round}"
         # The times say which branch a point is in, so they must be in order even if the clock has been set back.
-        last_s = max(entry.at_s for entry in (*state.points.values(), *state.rollbacks))
+        last_s = max([point.at_s for point in state.points.values()] + [mark.at_s for mark in state.rollbacks])
         state.rollbacks.append(CurveMark(at_s=max(now_s, last_s + _TICK_S), kind="rollback", name=name, target=target))
         if len(state.rollbacks) > MAX_ROLLBACKS:
             self._forget_first_rollback()

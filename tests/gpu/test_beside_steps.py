@@ -5,6 +5,7 @@ import contextlib
 import threading
 from collections import Counter
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -17,6 +18,7 @@ from node.computing.compute import ThreadCompute
 from node.learners.full_model_learner import FullModelLearner
 from protocol.run.run_facts import RunFacts
 from tests.events import recording
+from tests.gpu.emulated.meter import Activity
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import learner_on, train
@@ -33,11 +35,11 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Run:
     return tiny_run(tmp_path_factory.mktemp("run"))
 
 
-def threaded_learner(device: torch.device, run: Run):
+def threaded_learner(device: torch.device, run: Run) -> FullModelLearner:
     return learner_with(learner_on(device, run).trainer, ThreadCompute())
 
 
-async def exchange_rounds(learners, run: Run, *, is_beside: bool) -> None:
+async def exchange_rounds(learners: list[FullModelLearner], run: Run, *, is_beside: bool) -> None:
     """Each peer takes steps between packing and averaging."""
     calls = [each.compute.run_beside_steps if is_beside else each.compute.run for each in learners]
     for round in range(3):
@@ -71,10 +73,10 @@ def test_averaging_beside_the_steps_gives_the_same_weights(gpu: Gpu, run: Run) -
 @on(GpuSpec(), real=False)
 @in_own_process
 def test_averaging_beside_the_steps_never_makes_the_compute_thread_wait(gpu: Gpu, run: Run) -> None:
-    counts = Counter()
+    counts = Counter[tuple[str, str]]()
     mock.patch.object(FullModelLearner, "sample_loss", return_value=None).start()  # checks only unusual partners
 
-    def observe(activity) -> None:
+    def observe(activity: Activity) -> None:
         if not (thread := threading.current_thread().name).startswith("Main"):
             counts[thread.partition("_")[0], activity.kind] += 1
 
@@ -115,12 +117,14 @@ def test_steps_during_packing_are_kept_and_count_for_the_next_round(gpu: Gpu, ru
 @in_own_process
 def test_a_checkpoint_has_the_state_of_its_start_and_needs_no_spare_ram(gpu: Gpu, run: Run, tmp_path: Path) -> None:
     for has_ram in (True, False):
-        learner, folder, threads = threaded_learner(gpu.device, run), tmp_path / str(has_ram), []
+        learner, folder, threads = threaded_learner(gpu.device, run), tmp_path / str(has_ram), list[str]()
         train(learner, run)
         expected = {name: tensor.cpu().clone() for name, tensor in learner.state.checkpoint()[0].items()}
         tokens = learner.state.tokens
 
-        def slow_disk(*arguments, learner=learner, threads=threads, **options) -> None:
+        def slow_disk(
+            *arguments: Any, learner: FullModelLearner = learner, threads: list[str] = threads, **options: Any
+        ) -> None:
             threads.append(threading.current_thread().name.partition("_")[0])
             if learner.compute.is_beside_steps:
                 learner.compute.between_steps(train, learner, run, seed=1)
@@ -137,6 +141,7 @@ def test_a_checkpoint_has_the_state_of_its_start_and_needs_no_spare_ram(gpu: Gpu
             assert learner.state.can_stage() == has_ram
             assert asyncio.run(checkpoints.save(learner.state))
         saved = load_newest(folder)
+        assert saved is not None
         assert threads == ["background" if has_ram else "compute"]
         assert (learner.state.tokens > tokens, saved.meta["tokens"]) == (has_ram, tokens)
         torch.testing.assert_close(saved.tensors, expected, rtol=0, atol=0)

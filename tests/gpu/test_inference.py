@@ -130,7 +130,9 @@ def test_an_evaluation_uploads_each_model_once_and_then_frees_it(gpu: Gpu, chat_
     losses, answers = evaluation("cpu")
     uploads = []  # a mock would keep the models in memory
     with mock.patch("node.computing.device_choice.place", lambda *given, **more: uploads.append(place(*given, **more))):
-        assert evaluation(gpu.kind) == (pytest.approx(losses, abs=1e-5), answers)
+        gpu_losses, gpu_answers = evaluation(gpu.kind)
+    assert gpu_losses == pytest.approx(losses, abs=1e-5)
+    assert gpu_answers == answers
     assert len(uploads) == 2
     assert gpu.meter.allocated_bytes == 0
 

@@ -29,7 +29,7 @@ def tuned(folder: Path, family: str, *, bits: int) -> TrainedModel:
 
 def exported_on(device: str, trained: TrainedModel, folder: Path) -> dict[str, torch.Tensor]:
     export_model(replace(trained, device=device), folder / device, ExportOptions())
-    return load_file(folder / device / "model.safetensors")
+    return dict(load_file(folder / device / "model.safetensors"))
 
 
 @on(GpuSpec())

@@ -53,6 +53,7 @@ def test_a_lone_peer_encodes_nothing_until_a_partner_needs_the_same_payload(code
         expected, update = usual.pack(round=round, tokens=1), alone.pack(round=round, tokens=1, is_alone=True)
         assert torch.equal(alone.base, usual.base)
         assert not any(update.payload)
+        assert update.fill_payload is not None
         update.fill_payload()
         assert (bytes(update.payload), update.distance) == (bytes(expected.payload), expected.distance)
         usual.apply(expected, [])

@@ -119,8 +119,8 @@ def _log_probabilities(folder: Path, task: Path) -> tuple[Tensor, int]:
         prompt, *both = tokenizer([rendered, pair["chosen"], pair["rejected"]], add_special_tokens=False)["input_ids"]
         answers += [Encoded(prompt, [*ids, tokenizer.eos_token_id]) for ids in both]
     sums = torch.zeros(len(answers))
-    for numbers in torch.tensor([answer.size() for answer in answers]).argsort().split(_BATCH_SIZE):
+    for numbers in torch.tensor([answer.size() for answer in answers]).argsort().split(_BATCH_SIZE):  # type: ignore[no-untyped-call]
         batch = [answers[number] for number in numbers]
         losses = F.cross_entropy(*answer_logits(model, batch), reduction="none")
-        sums[numbers] = -torch.stack([part.sum() for part in losses.split([len(one.answer) for one in batch])])
+        sums[numbers] = -torch.stack([part.sum() for part in torch.split(losses, [len(one.answer) for one in batch])])
     return sums.view(-1, 2), sum(len(chosen.answer) for chosen in answers[::2])

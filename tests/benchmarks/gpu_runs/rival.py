@@ -11,7 +11,7 @@ import os
 import random
 import time
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 WARM_UP_STEPS, STEPS_AFTER_WAITING = 12, 3
 MIN_STEPS = 12
@@ -165,7 +165,7 @@ def train_with_peft(arguments: argparse.Namespace, clock: Clock) -> None:
         optimizer.step()
         optimizer.zero_grad()
         clock.end_step(sum(len(prompt + answer) for prompt, answer in batch))
-    model.merge_and_unload().save_pretrained("export")
+    cast(Any, model).merge_and_unload().save_pretrained("export")
     tokenizer.save_pretrained("export")
 
 

@@ -74,11 +74,18 @@ def prepared(
     place: Path, model: Path, records: list[dict[str, str]], *, home: Path | None, **changes: Any
 ) -> tuple[Manifest, BlobStore, str]:
     """The run, its blobs and its notes."""
-    fields = {"data": [str(write_records(place / "rows.jsonl", records))], "overrides": SETTINGS} | changes
+    fields: dict[str, Any] = {
+        "data": [str(write_records(place / "rows.jsonl", records))],
+        "overrides": SETTINGS,
+    } | changes
     asked = request(place, model=str(model), keep_skills=True, **fields)
     data, store = run_data(asked), BlobStore(place / "blobs")
     with few_prompts():
-        return make_run(asked, store, data=data, home=home and Home.at(home)), store, "\n".join(data.notes)
+        return (
+            make_run(asked, store, data=data, home=None if home is None else Home.at(home)),
+            store,
+            "\n".join(data.notes),
+        )
 
 
 def test_a_continued_model_keeps_its_earlier_task_and_only_this_machine_has_those_examples(folder: Path) -> None:

@@ -43,7 +43,7 @@ def with_adapters(base: Path, folder: Path, **settings: Any) -> Any:
     torch.manual_seed(0)
     config = peft.LoraConfig(r=4, lora_alpha=12, init_lora_weights=False, task_type="CAUSAL_LM", **settings)
     model = peft.get_peft_model(transformers.AutoModelForCausalLM.from_pretrained(base), config)
-    model.save_pretrained(folder)
+    model.save_pretrained(str(folder))
     return model.eval()
 
 

@@ -41,6 +41,7 @@ def trained(tmp_path_factory: pytest.TempPathFactory, _quick_trials: None) -> Tr
 
 def dtype_in(folder: Path) -> torch.dtype:
     (dtype,) = {tensor.dtype for tensor in load_file(folder / "model.safetensors").values()}
+    assert isinstance(dtype, torch.dtype)
     return dtype
 
 

@@ -51,7 +51,7 @@ def test_loss_accuracy_and_gradient_are_those_of_trl(
 def test_the_reference_is_computed_once_for_each_pair_and_leaves_the_weights_alone(run: Run) -> None:
     backend = DeviceBackend(run[0].manifest, store=run[1])
     sequences = batch_of(run, PAIRS)
-    assert backend.loss([sequences]) == (pytest.approx(9 * math.log(2)), 9, 4.5)
+    assert [*backend.loss([sequences])] == pytest.approx([9 * math.log(2), 9, 4.5])
     theta = backend.flat.theta.normal_(std=0.1).clone()
     with mock.patch.object(dpo, "log_ratios", wraps=dpo.log_ratios) as computed:
         backend.gradients.compute(sequences[:2])

@@ -71,7 +71,9 @@ async def test_a_large_model_keeps_its_optimizer_over_a_pause_if_there_is_room(
     for final in (False, False, True):
         step(learner, batches_of(run[0].manifest, run[1]))
         await checkpoints.save(learner.state, final=final)
-        has_optimizer.append(any(name.startswith("optimizer.") for name in load_newest(tmp_path).tensors))
+        saved = load_newest(tmp_path)
+        assert saved is not None
+        has_optimizer.append(any(name.startswith("optimizer.") for name in saved.tensors))
         await asyncio.sleep(MAX_LOST_TRAINING_S)
     assert has_optimizer == ([False] * 3 if is_cluster_without_ram else [True, False, True])
 

@@ -195,10 +195,14 @@ async def test_steps_go_on_beside_a_background_call_but_other_calls_keep_their_o
 
 
 async def test_a_cancelled_background_call_still_ends_before_the_next_call(compute: ThreadCompute) -> None:
-    has_begun, may_end, order = threading.Event(), threading.Event(), []
-    beside = asyncio.create_task(
-        compute.run_beside_steps(lambda: (has_begun.set(), may_end.wait(30.0), order.append(1)))
-    )
+    has_begun, may_end, order = threading.Event(), threading.Event(), list[int]()
+
+    def background() -> None:
+        has_begun.set()
+        assert may_end.wait(30.0)
+        order.append(1)
+
+    beside = asyncio.create_task(compute.run_beside_steps(background))
     assert await asyncio.to_thread(has_begun.wait, 30.0)
     beside.cancel()
     after = asyncio.create_task(compute.run(order.append, 2))

@@ -185,5 +185,8 @@ async def test_weights_that_a_friend_adopts_in_round_0_do_not_count_as_the_initi
         await swarm.until("a", "step", step=10)
         swarm.stop("a")
         swarm.start(tasks, "b", step_s=4.0)
-    assert swarm.summaries["b"].heldout_loss_start < swarm.summaries["a"].initial_loss
+    adopted, initial = swarm.summaries["b"].heldout_loss_start, swarm.summaries["a"].initial_loss
+    assert adopted is not None
+    assert initial is not None
+    assert adopted < initial
     assert swarm.summaries["b"].initial_loss is None

@@ -5,6 +5,7 @@ import random
 import re
 from collections.abc import Sequence
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -179,7 +180,7 @@ def test_peer_organiser_and_export_say_whether_a_run_has_diverged(
 def test_a_round_that_ends_with_nan_weights_is_reported_and_training_goes_on(run: Run, tmp_path: Path) -> None:
     end_round = TrainingState.end_round
 
-    def spoil(state: TrainingState, next_round: int, **options: object) -> object:
+    def spoil(state: TrainingState, next_round: int, **options: Any) -> object:
         if not state.num_divergences:
             state.flat.theta.fill_(torch.nan)
         return end_round(state, next_round, **options)

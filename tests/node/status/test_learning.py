@@ -62,7 +62,8 @@ def test_a_peer_that_has_not_followed_a_rollback_has_no_losses_and_does_not_trai
 def test_no_discarded_loss_returns_after_a_rollback(rollbacks: dict[str, Shown], viewer: str) -> None:
     shown = rollbacks[viewer]
     swarm = shown.continued.swarm
-    assert (swarm.heldout_round, swarm.heldout_loss) == (shown.target.round, pytest.approx(shown.target_loss))
+    assert swarm.heldout_round == shown.target.round
+    assert swarm.heldout_loss == pytest.approx(shown.target_loss)
     before = {(p.heldout_round, p.heldout_loss) for p in shown.trained.curve.points if p.heldout_round}
     discarded = {(round, loss) for round, loss in before if round > shown.target.round}
     assert discarded

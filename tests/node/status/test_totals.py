@@ -5,6 +5,7 @@ import contextlib
 import io
 import sqlite3
 from pathlib import Path
+from typing import Any
 
 import pytest
 from rich.console import Console
@@ -128,7 +129,7 @@ def test_a_rollback_lowers_the_tokens_that_a_volunteer_has_copied_but_not_the_cl
 
 
 def test_a_harmful_peer_lowers_the_tokens_that_a_volunteer_has_copied() -> None:
-    counts = {"used": 0, "refused": 0, "waited": 0, "num_harmful_peers": 1}
+    counts: dict[str, Any] = {"used": 0, "refused": 0, "waited": 0, "num_harmful_peers": 1}
     forum = InvitationStatus(key="k", name="forum", is_trusted=False, is_harmful=False, **counts)
     with StatusStore(":memory:") as store:
         after_report(store, record(1, tokens=50), control=revoking())
