@@ -9,8 +9,8 @@ from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 
-MAX_EXAMPLES = {"bank6": {"train": 96, "test": 48}, "extract": {"train": 48, "test": 32}}
-"""Only the first examples of each split are used, so that all rows take about 20 minutes on two cores."""
+MAX_EXAMPLES = {"bank6": {"train": 96, "test": 48}, "extract": {"train": 36, "test": 32}}
+"""Only the first examples of each split are used, so that a row takes about ten minutes on two slow cores."""
 _FIELDS = "accuracy", "loss", "general", "kept", "steps", "training_s", "export_s"
 
 
