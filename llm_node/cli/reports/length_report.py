@@ -11,7 +11,7 @@ def describe_length(manifest: Manifest, control: Control) -> str:
     """The length of a run with the amendments in `control`."""
     length = control.length(manifest)
     if control.last_round:
-        return f"`finish` ends the run after {control.last_round:,} rounds"
+        return f"the run is set to end after {control.last_round:,} rounds"
     if length.total_s:
         is_fixed = not (manifest.sync.pace_adapts or control.pace_changes)
         rounds = f" ({planned_rounds(manifest, control):,} rounds)" if is_fixed else ""

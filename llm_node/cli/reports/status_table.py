@@ -72,7 +72,7 @@ def render_status(document: StatusDocument) -> RenderableType:
     for mark in document.curve.rollbacks[-1:]:
         parts.append(Text(f"rolled back to {mark.name}, {duration(max(document.generated_at_s - mark.at_s, 0.0))} ago"))
     amendments = document.amendments[-_MAX_AMENDMENTS:]
-    parts += [Text(f"amended from round {change.from_round}: {change.text}") for change in amendments]
+    parts += [Text(f"from round {change.from_round}: {change.text}") for change in amendments]
     warnings = [*(notice.text for notice in document.notices), *document.warnings]
     parts += [Text(f"! {warning}", style="yellow") for warning in warnings]
     if document.pipeline is not None:

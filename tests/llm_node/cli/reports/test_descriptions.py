@@ -106,4 +106,4 @@ def test_an_amended_run_is_described_as_it_is_now(run: Run) -> None:
     longer = control.model_copy(update={"length_changes": [length.model_copy(update={"total_tokens": 10**12})]})
     assert run_lines(manifest, longer)[4].endswith("of which 281 MB per partner"), "the most that the run can cause"
     assert run_lines(manifest, longer)[6].startswith("This includes 2.00 TB of text")
-    assert "ends the run after 7 rounds" in run_lines(manifest, control.model_copy(update={"last_round": 7}))[2]
+    assert "set to end after 7 rounds" in run_lines(manifest, control.model_copy(update={"last_round": 7}))[2]

@@ -6,7 +6,7 @@ import pytest
 from rich.console import Console
 
 from llm_node.cli.reports.status_table import render_status
-from node.status.document import Curve, CurveMark, StatusDocument
+from node.status.document import AmendmentStatus, Curve, CurveMark, StatusDocument
 from node.status.store import StatusStore
 from tests.node.status.samples import (
     NOW_S,
@@ -15,6 +15,7 @@ from tests.node.status.samples import (
     document_of,
     mixed_document,
     record,
+    replaced,
     rolled_back,
     staged_document,
     status_of,
@@ -103,6 +104,12 @@ def test_the_unit_of_a_hostile_document_is_not_read_as_markup(unit: str) -> None
         document = status_of(store)
     text = rendered(document.model_copy(update={"run": document.run.model_copy(update={"unit": unit})}))
     assert f"{unit}/s" in next(line for line in text.splitlines() if line.startswith("peer "))
+
+
+def test_an_automatic_change_is_not_called_an_amendment() -> None:
+    change = AmendmentStatus(from_round=5, text="Rounds last 3 s (automatic pace)")
+    text = rendered(replaced(document_of(record(1)), amendments=[change]))
+    assert "from round 5: Rounds last 3 s (automatic pace)" in map(str.strip, text.splitlines())
 
 
 def test_after_a_rollback_no_discarded_loss_is_printed() -> None:
