@@ -23,7 +23,7 @@ from tests.model.formats.real_models import download
 
 LITTLE_MEMORY_GIB = 2
 _LAST_STEPS = 5
-_LOCAL = "--output=model", "--http=127.0.0.1:0", *NETWORK
+_LOCAL = "--output=model", "--http=127.0.0.1:0", "--no-public-relays", *NETWORK
 
 
 @dataclass(frozen=True)
