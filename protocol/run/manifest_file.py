@@ -24,13 +24,20 @@ def manifest_from_toml(text: str) -> Manifest:
         UserError: `text` is not TOML, or a key or value is wrong; the message names the field.
     """
     try:
-        return manifest_from_fields(tomllib.loads(text))
+        manifest = manifest_from_fields(tomllib.loads(text))
     except ValidationError as error:
         raise UserError(first_problem(error, "manifest")) from None
     except RecursionError:
         raise UserError("manifest is not valid TOML: nested too deeply; remove the nesting") from None
     except ValueError as error:  # TOMLDecodeError, or an integer of thousands of digits
         raise UserError(escaped(f"manifest is not valid TOML: {error}; correct that line")) from None
+    if manifest.kind != "custom" and bool(manifest.dpo_beta) != bool(manifest.data.heldout_pairs):
+        # The shards have pairs only with DPO. The other objective would train the wrong answers, without any error.
+        raise UserError(
+            "inner.dpo_beta cannot be turned on or off after the data is prepared; restore it, or run `llm-node init` "
+            f"again {'with' if manifest.dpo_beta else 'without'} --dpo"
+        )
+    return manifest
 
 
 def manifest_to_toml(manifest: Manifest) -> str:

@@ -17,6 +17,7 @@ from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import Manifest
+from protocol.run.manifest_file import manifest_from_toml, manifest_to_toml
 from tests.model.training.pairs import chat_model, dpo_request, polite_pairs, write_pairs
 
 pytestmark = pytest.mark.slow
@@ -114,6 +115,18 @@ def test_without_the_option_the_summary_says_that_rejected_answers_are_unused(tm
     assert "--dpo" in line
     assert [text.count("[") for text in run.texts(run.shards())] == [1, 1, 1]
     assert source_warnings(prepared(tmp_path, model, polite_pairs(3)).data.results) == []
+
+
+def test_an_edited_manifest_can_change_beta_but_not_the_objective(tmp_path: Path, model: Path) -> None:
+    def edited(before: float, after: float) -> Manifest:
+        run = prepared(tmp_path, model, polite_pairs(3), settings={"inner.dpo_beta": before})
+        return manifest_from_toml(manifest_to_toml(run.manifest).replace(f"dpo_beta = {before}", f"dpo_beta = {after}"))
+
+    assert edited(0.1, 0.3).dpo_beta == 0.3
+    with pytest.raises(UserError, match="again with --dpo"):
+        edited(0.0, 0.1)
+    with pytest.raises(UserError, match="again without --dpo"):
+        edited(0.1, 0.0)
 
 
 @pytest.mark.parametrize(
