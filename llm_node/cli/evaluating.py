@@ -42,9 +42,12 @@ from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
+from model.evaluate import LossSum
 from node.computing.device_choice import keeping_model_on_gpu
 from node.storage.home import blobs_of
 from protocol.errors import UserError
+
+_CHOSEN_ALONE = "These are the losses of the chosen answers alone, which DPO may raise."
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,18 +89,13 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         general=None if general is None else general.num_correct,
     )
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
-    pairs = pair_scores(trained, request.sources, reading=request.reading, max_tokens=request.max_tokens)
-    note_pair_results(trained, pairs)
+    pairs = _measure_pairs(trained, request)
     if request.as_json:
         say_json(document | {"dpo": pair_entries(pairs)})
         return
     print_evaluation(document)
     if pairs:
-        say(
-            "",
-            "These are the losses of the chosen answers alone, which DPO may raise.",
-            *(pair_line(name, score) for name, score in pairs.items()),
-        )
+        say("", _CHOSEN_ALONE, *(pair_line(name, score) for name, score in pairs.items()))
     for _, name, score in scored:
         if lines := score_lines(name, score):
             say(*lines)
@@ -105,6 +103,13 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         say("", trained.lineage.warning)
     if lines := forgetting_lines(general):
         say("\n".join(["", *lines]))
+
+
+def _measure_pairs(trained: TrainedModel, request: EvaluationRequest) -> dict[str, LossSum]:
+    """The `pair_scores`, which are also stored for `llm-node runs`."""
+    pairs = pair_scores(trained, request.sources, reading=request.reading, max_tokens=request.max_tokens)
+    note_pair_results(trained, pairs)
+    return pairs
 
 
 def _measure_source(
@@ -142,10 +147,16 @@ def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -
             for model, result in zip(models, pair.results, strict=True)
         )
         write_predictions(request.predictions, scored)
+    pairs = [_measure_pairs(model, request) for model in models]
     if request.as_json:
-        say_json(comparison_document(models, compared, general=general))
+        say_json(comparison_document(models, compared, general=general) | {"dpo": [*map(pair_entries, pairs)]})
         return
     print_comparison(models, compared, general=general)
+    if any(pairs):
+        say("", f"{_CHOSEN_ALONE} The DPO loss depends on a run's reference and β.")
+    for model, scores in zip(models, pairs, strict=True):
+        for name, score in scores.items():
+            say(f"{model.name} {model.id[:8]}: {pair_line(name, score)}")
     for model in models if heldout else ():
         if model.source:
             say(f"warning: Held-out scores of {model.name} are too good if it was trained on that data.")

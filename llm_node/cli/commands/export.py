@@ -132,7 +132,7 @@ def export(
         *trained.choice_notes,
     )
     if check:
-        say(check.loss_line)
+        say(check.loss_line, *check.accuracy_lines)
         try:
             for line in score_lines(evaluation_set(trained), quick_score(check.answering), is_brief=True)[1:]:
                 say(line)
