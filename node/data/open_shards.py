@@ -83,15 +83,19 @@ class OpenShards:
                 return
             seed = f"{self._choice.seed}/{epoch}/{blob}"
             windows = await asyncio.to_thread(shard_windows, data, self._choice.run.manifest, seed=seed)
-            near = {other: old for other, old in self._windows.pop(blob, {}).items() if abs(other - epoch) == 1}
-            self._windows[blob] = near | {epoch: windows}
+            epochs = self._windows[blob] = self._windows.pop(blob, {}) | {epoch: windows}
+            if sum(self._sizes().values()) > OPEN_SHARDS_BYTES:  # a small dataset is opened several epochs ahead
+                self._windows[blob] = {other: old for other, old in epochs.items() if abs(other - epoch) <= 1}
             self._close_oldest()
 
-    def _close_oldest(self) -> None:
-        sizes = {
+    def _sizes(self) -> dict[BlobId, int]:
+        return {
             blob: sum(max(windows.size_bytes, LEAF_BYTES) for windows in epochs.values())
             for blob, epochs in self._windows.items()
         }
+
+    def _close_oldest(self) -> None:
+        sizes = self._sizes()
         open_bytes, max_bytes = sum(sizes.values()), float(OPEN_SHARDS_BYTES)
         is_read_again = self._choice.units.num_parts > 1  # otherwise one work unit is a whole shard
         if open_bytes > max_bytes and is_read_again and self._uses_spare_ram:

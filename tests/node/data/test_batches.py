@@ -17,7 +17,8 @@ import torch
 
 from model.data.shards import ShardIndex
 from node.data.batches import MAX_SHARD_BYTES, LocalSource, ShardSource, open_source
-from node.data.open_shards import shard_windows
+from node.data.data_order import WorkUnit
+from node.data.open_shards import OpenShards, shard_windows
 from node.data.shard_supply import MAX_REPEATS
 from node.data.work_unit_choice import WorkUnitChoice
 from node.peer.language_model_workload import open_data
@@ -438,3 +439,21 @@ async def test_the_shards_of_the_next_step_are_opened_during_this_one(
             assert opening.call_count == num_opened
         source.stop_downloads()
     assert opening.call_count == NUM_SHARDS
+
+
+@virtual
+async def test_opening_later_epochs_ahead_does_not_close_the_current_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opening = Mock(wraps=shard_windows)
+    monkeypatch.setattr("node.data.open_shards.shard_windows", opening)
+    shelf = Shelf(tmp_path)
+    shelf.have(0)
+    units = [WorkUnit(epoch, 0, part, 2) for epoch in range(4) for part in range(2)]
+    async with sessions_of(shelf, tmp_path) as (session,):
+        shards = OpenShards(shelf.supply, choice_of(session), uses_spare_ram=False)
+        for number, unit in enumerate(units):
+            assert await shards.get(shelf.blobs[0], unit.epoch) is not None
+            shards.open_ahead(units[number + 1 :])  # a GPU reads a small dataset several times in a few seconds
+            await asyncio.sleep(0.01)
+    assert opening.call_count == 4
