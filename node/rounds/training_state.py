@@ -25,7 +25,7 @@ from kernels.stochastic_rounding import copy_rounded
 from model.formats.quantized_weights import quantization_error
 from model.training.flat_parameters import LAYOUT_KEY, FlatWeights
 from node.computing.compute import Compute
-from node.computing.staging import StagedCopy, can_stage, queue_addition
+from node.computing.staging import StagedCopy, can_stage, pinned, queue_addition
 from node.rounds.divergence import LossHistory
 from protocol.helpers.time_account import spending
 from protocol.run.manifest import SyncSpec
@@ -247,7 +247,7 @@ class TrainingState:
         with spending("averaging") as block:
             with self.replica.slice_of(round).standing_in(weights):
                 yield weights
-            difference = weights.pin_memory() if weights.any() else None
+            difference = pinned(weights) if weights.any() else None
         self._busy_s[-1] += block.seconds
         if difference is not None:
             self._compute.between_steps(self._add_to_theta, self.replica.span_of(round), difference)

@@ -145,3 +145,41 @@ def test_a_checkpoint_has_the_state_of_its_start_and_needs_no_spare_ram(gpu: Gpu
         assert threads == ["background" if has_ram else "compute"]
         assert (learner.state.tokens > tokens, saved.meta["tokens"]) == (has_ram, tokens)
         torch.testing.assert_close(saved.tensors, expected, rtol=0, atol=0)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_averaging_and_checkpoints_work_if_the_driver_pins_no_more_memory(gpu: Gpu, run: Run, tmp_path: Path) -> None:
+    exact = changed(run, sync__codec="fp32")
+    learner = threaded_learner(gpu.device, exact)
+    state, run_beside = learner.state, learner.compute.run_beside_steps
+    to, pin_memory = torch.Tensor.to, torch.Tensor.pin_memory
+
+    def check_pinning(tensor: torch.Tensor) -> None:
+        if tensor.numel() == state.flat.theta.numel():
+            raise RuntimeError("CUDA error: out of memory")
+
+    def limited_to(tensor: torch.Tensor, *arguments: Any, **options: Any) -> Any:
+        if arguments == ("cpu",) and options.get("non_blocking"):
+            check_pinning(tensor)
+        return to(tensor, *arguments, **options)
+
+    def limited_pin_memory(tensor: torch.Tensor) -> torch.Tensor:
+        check_pinning(tensor)
+        return pin_memory(tensor)
+
+    partner = threaded_learner(gpu.device, exact).state.end_round(1)
+    train(learner, run)
+    trained = state.flat.theta.cpu().clone()
+    checkpoints = Checkpoints(tmp_path, facts=RunFacts(run[0].manifest), compute=learner.compute, events=recording()[0])
+    with mock.patch.multiple(torch.Tensor, to=limited_to, pin_memory=limited_pin_memory):
+        own = asyncio.run(run_beside(state.end_round, 1))
+        payload = memoryview(bytearray(partner.payload))
+        asyncio.run(
+            run_beside(state.apply, own, [RemoteUpdate(peer=peer_id(1), round=0, tokens=own.tokens, payload=payload)])
+        )
+        assert asyncio.run(checkpoints.save(state))
+    saved = load_newest(tmp_path)
+    assert saved is not None
+    torch.testing.assert_close(saved.tensors["theta"], state.replica.base)
+    assert not torch.allclose(saved.tensors["theta"], trained)
