@@ -1,5 +1,6 @@
 """The events that tell the owner how a language model or a stage is trained."""
 
+from model.hardware.devices import best_device
 from model.training.memory_estimate import MemoryEstimate
 from model.training.recipe import Recipe
 from node.events import EventLog
@@ -23,6 +24,7 @@ def report_training(events: EventLog, inner: InnerSpec, *, recipe: Recipe, devic
         text,
         round=round,
         device=devices,
+        has_gpu=best_device() != "cpu",
         precision=str(recipe.precision),
         optimizer=inner.optimizer,
         lr=inner.lr,

@@ -8,8 +8,10 @@ from node.swarm.amendment_list import AUTOMATIC_PACE
 def is_routine(event: NodeEvent) -> bool:
     """Whether the event only says that the run goes as expected."""
     match event.name:
-        case "connecting" | "listening" | "training" | "length_reached" | "submitting":
+        case "connecting" | "listening" | "length_reached" | "submitting":
             return True
+        case "training":  # a GPU that torch cannot see has a warning of its own
+            return not event.fields.get("has_gpu")
         case "admission":
             return event.text == ONLY_OWN_LINKS
         case "amended":

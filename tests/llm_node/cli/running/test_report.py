@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -10,6 +11,7 @@ from llm_node.cli.running.live import LiveView
 from llm_node.cli.running.progress_log import ProgressLog
 from llm_node.cli.running.report import Report
 from node.events import EventLog
+from node.learners.training_started import report_training
 from protocol.blobs.store import BlobStore
 from protocol.helpers.routine_lines import Routine
 from tests.bootstrap.creation.prepared import pairs, prepare, write_records
@@ -31,7 +33,7 @@ def test_routine_lines_go_to_the_log(tmp_path: Path, is_verbose: bool) -> None:
 def test_only_routine_events_are_left_out(view: type[LiveView | ProgressLog], is_brief: bool) -> None:
     events = EventLog()
     events.listen(view(console := plain(), is_brief=is_brief))
-    events.info("training", "Training from round 0")
+    events.info("training", "Training from round 0", has_gpu=False)
     events.info("amended", "From round 5: Rounds last 3 s (automatic pace)")
     events.info("finished", "The run has ended", agreed=True, peers=1)
     assert len(written(console).splitlines()) == (0 if is_brief else 3)
@@ -39,6 +41,20 @@ def test_only_routine_events_are_left_out(view: type[LiveView | ProgressLog], is
     events.info("finished", "No model in common", agreed=False, peers=2)
     events.warn("snapshot_refused", "Refused the weights")
     assert len(written(console).splitlines()) == (3 if is_brief else 6)
+
+
+@pytest.mark.parametrize("view", [LiveView, ProgressLog])
+@pytest.mark.parametrize("device", ["cuda:0", "cpu"])
+def test_a_machine_with_a_gpu_shows_which_device_trains(
+    view: type[LiveView | ProgressLog], device: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.learners.training_started.best_device", lambda: "cuda")
+    events = EventLog()
+    events.listen(view(console := plain(), is_brief=True))
+    recipe = Mock(precision="bf16", micro_batch_size=1, uses_triton=False, compiles_layers=False, replays=False)
+    recipe.optimizations.names.return_value = []
+    report_training(events, Mock(optimizer="adamw", lr=0.1), recipe=recipe, devices=device, round=0)
+    assert f"on {device} in bf16" in written(console)
 
 
 @pytest.mark.parametrize("last_line", ["", "not JSON\n"])
