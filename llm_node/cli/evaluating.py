@@ -36,7 +36,7 @@ from llm_node.results.run_comparison import (
     result_on_sample,
     share_heldout_set,
 )
-from llm_node.results.score_notes import note_pair_results, note_results
+from llm_node.results.score_notes import ScoredData, note_pair_results, note_results
 from llm_node.results.tasks import HarnessTasks, check_memory_for_tasks
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
@@ -83,9 +83,10 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
     if request.predictions:
         write_predictions(request.predictions, scored)
     scores = ({}, {}) if harness is None else (harness.scores(start), harness.scores(trained))
+    data: list[ScoredData] = [total.name, *request.sources]
     note_results(
         trained,
-        [(result.name, result.trained.mean, result.score) for result in (total, *others)],
+        [(part, result.trained.mean, result.score) for part, result in zip(data, (total, *others), strict=True)],
         general=None if general is None else general.num_correct,
     )
     document = evaluation_document(trained, total, sources=heldout, others=others, scores=scores, general=general)
@@ -95,7 +96,7 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         return
     print_evaluation(document)
     if pairs:
-        say("", _CHOSEN_ALONE, *(pair_line(name, score) for name, score in pairs.items()))
+        say("", _CHOSEN_ALONE, *(pair_line(part, score) for part, score in pairs.items()))
     for _, name, score in scored:
         if lines := score_lines(name, score):
             say(*lines)
@@ -105,7 +106,7 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
         say("\n".join(["", *lines]))
 
 
-def _measure_pairs(trained: TrainedModel, request: EvaluationRequest) -> dict[str, LossSum]:
+def _measure_pairs(trained: TrainedModel, request: EvaluationRequest) -> dict[ScoredData, LossSum]:
     """The `pair_scores`, which are also stored for `llm-node runs`."""
     pairs = pair_scores(trained, request.sources, reading=request.reading, max_tokens=request.max_tokens)
     note_pair_results(trained, pairs)
@@ -136,9 +137,10 @@ def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -
     general = [*map(general_score, models)]
     if not compared and not any(general):
         raise UserError("there is nothing to score these models on; name test data with --data")
+    data: list[ScoredData] = [heldout.name, *request.sources] if heldout else [*request.sources]
     for number, (model, answers) in enumerate(zip(models, general, strict=True)):
-        results = [(pair.name, pair.results[number]) for pair in compared]
-        measured = [(name, loss.total.mean, score) for name, (loss, score) in results]
+        results = [pair.results[number] for pair in compared]
+        measured = [(part, loss.total.mean, score) for part, (loss, score) in zip(data, results, strict=True)]
         note_results(model, measured, general=answers and answers.num_correct)
     if request.predictions:
         scored = (
@@ -155,8 +157,8 @@ def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -
     if any(pairs):
         say("", f"{_CHOSEN_ALONE} The DPO loss depends on a run's reference and β.")
     for model, scores in zip(models, pairs, strict=True):
-        for name, score in scores.items():
-            say(f"{model.name} {model.id[:8]}: {pair_line(name, score)}")
+        for part, score in scores.items():
+            say(f"{model.name} {model.id[:8]}: {pair_line(part, score)}")
     for model in models if heldout else ():
         if model.source:
             say(f"warning: Held-out scores of {model.name} are too good if it was trained on that data.")

@@ -19,7 +19,7 @@ from llm_node.results.export import export_model, gguf_contents, peft_layers, wh
 from llm_node.results.export_folder import append_to_card, temporary_folder
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.loader_check import as_loaded
-from llm_node.results.objective_loss import mean_loss, objective_batches, objective_losses
+from llm_node.results.objective_loss import chosen_losses, mean_loss, objective_batches, objective_losses
 from llm_node.results.rounding_check import (
     SAME_LOSS,
     NeedsFloat32Error,
@@ -197,6 +197,9 @@ class _Export:
         check_same_loss(check.loss, trained=check.trained_loss)
         if check.pairs and check.pairs.accuracy < LossSum.total(objective_losses(self.trained, check.batches)).accuracy:
             raise NeedsFloat32Error("16 bits lower its accuracy on the pairs")
+        if check.pairs:  # the DPO loss does not change if both answers of a pair become less likely
+            rounded, trained = chosen_losses(check.exported, self.trained, limit_s=MEASURING_S)
+            check_same_loss(rounded, trained=trained, name="loss on the chosen answers")
         check_same_score(check.exported, trained=self.trained)
 
     def try_to_measure(self, options: ExportOptions) -> ExportCheck | None:

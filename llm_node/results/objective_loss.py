@@ -13,6 +13,7 @@ from llm_node.results.evaluation import (
     sample_documents,
     text_batches,
 )
+from llm_node.results.score_notes import ScoredData, data_name
 from llm_node.results.trained_model import TrainedModel
 from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
@@ -46,13 +47,21 @@ def mean_loss(trained: TrainedModel, batches: Sequence[Tensor]) -> float:
     return LossSum.total(objective_losses(trained, batches)).mean
 
 
+def chosen_losses(first: TrainedModel, second: TrainedModel, *, limit_s: float) -> tuple[float, float]:
+    """The usual losses of two models of a run with DPO, on the chosen answers that `first` measures in `limit_s`."""
+    assert second.run_folder
+    batches = text_batches(second, heldout_tokens(second, blobs_of(second.run_folder)))
+    losses = batch_losses(first, batches, limit_s=limit_s)
+    return LossSum.total(losses).mean, LossSum.total(batch_losses(second, batches[: len(losses)])).mean
+
+
 def pair_scores(
     trained: TrainedModel, sources: Sequence[Source], *, reading: ReadOptions, max_tokens: int
-) -> dict[str, LossSum]:
+) -> dict[ScoredData, LossSum]:
     """The scores of a run with DPO on its held-out set, and on each source that has pairs; empty for other runs."""
     if not trained.manifest.dpo_beta:
         return {}
-    scores: dict[str, LossSum] = {
+    scores: dict[ScoredData, LossSum] = {
         trained.manifest.evaluation_set: LossSum.total(objective_losses(trained, objective_batches(trained)))
     }
     for source in sources:
@@ -64,18 +73,20 @@ def pair_scores(
         except DataError:  # it has other data, whose loss is measured too
             continue
         batches = text_batches(trained, {source.name: sample.tokens}, longest_tokens=sample.longest_tokens)
-        scores[source.name] = LossSum.total(objective_losses(trained, batches))
+        scores[source] = LossSum.total(objective_losses(trained, batches))
     return scores
 
 
-def pair_entries(scores: Mapping[str, LossSum]) -> list[dict[str, object]]:
+def pair_entries(scores: Mapping[ScoredData, LossSum]) -> list[dict[str, object]]:
     """The scores for `--json`."""
     return [
-        {"name": name, "pairs": score.num_tokens, "loss": score.mean, "accuracy": score.accuracy}
-        for name, score in scores.items()
+        {"name": data_name(data), "pairs": score.num_tokens, "loss": score.mean, "accuracy": score.accuracy}
+        for data, score in scores.items()
     ]
 
 
-def pair_line(name: str, score: LossSum) -> str:
+def pair_line(data: ScoredData, score: LossSum) -> str:
     """A score for people."""
-    return f"DPO on {score.num_tokens:,} pairs ({name}): loss {score.mean:.3f}, {accuracy_text(score.accuracy)}"
+    return (
+        f"DPO on {score.num_tokens:,} pairs ({data_name(data)}): loss {score.mean:.3f}, {accuracy_text(score.accuracy)}"
+    )

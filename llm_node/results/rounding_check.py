@@ -45,10 +45,10 @@ def check_may_round(trained: TrainedModel, folder: Path, options: ExportOptions)
         raise NeedsFloat32Error("it replaces an export in float32")
 
 
-def check_same_loss(rounded: float, *, trained: float) -> None:
+def check_same_loss(rounded: float, *, trained: float, name: str = "loss") -> None:
     """Raise NeedsFloat32Error if the losses differ. A lower one counts too, because that is also another model."""
     if not abs(rounded - trained) <= max(SAME_LOSS, min(_MAX_CHANGE, _MAX_RELATIVE_CHANGE * trained)):
-        raise NeedsFloat32Error(f"16 bits change its loss from {trained:.4f} to {rounded:.4f}")
+        raise NeedsFloat32Error(f"16 bits change its {name} from {trained:.4f} to {rounded:.4f}")
 
 
 def check_same_score(rounded: TrainedModel, *, trained: TrainedModel) -> None:

@@ -17,12 +17,14 @@ class StoredScore(BaseModel):
     """The latest result on the data with this name.
 
     Attributes:
+        place: where a file or folder is, because two can have one name. Empty if the name says that.
         round: that of the measured weights.
         loss: in nats per token, or with DPO per pair; None if there is no finite one.
         asked: the number of scored answers, of which `right` were correct.
     """
 
     data: str
+    place: str = ""
     round: int
     loss: float | None = None
     right: int = 0
@@ -42,6 +44,6 @@ def read_scores(folder: Path) -> list[StoredScore]:
 
 def note_scores(folder: Path, scores: Sequence[StoredScore]) -> None:
     """Replace the earlier scores on the same data. A home that cannot be written stays as it is."""
-    latest = {score.data: score for score in (*read_scores(folder), *scores)}
+    latest = {(score.data, score.place): score for score in (*read_scores(folder), *scores)}
     with contextlib.suppress(OSError):
         write_state(folder / RunFile.SCORES, _SCORES.dump_json([*latest.values()]), is_cache=True)

@@ -46,9 +46,16 @@ def _detail_lines(entry: dict[str, Any]) -> list[str]:
         *([f"Data: {entry['data']}"] if entry["data"] else []),
         f"Settings: {'; '.join(entry['settings'])}",
         f"Result: {entry['result']}",
-        *(f"Score ({score['data']}): {_score_text(StoredScore(**score))}" for score in entry["scores"]),
+        *_score_lines([StoredScore(**score) for score in entry["scores"]]),
         *(f"Export: {path}" for path in entry["exports"]),
     ]
+
+
+def _score_lines(scores: list[StoredScore]) -> list[str]:
+    """The place of the data is shown only if its name is ambiguous."""
+    names = [score.data for score in scores]
+    places = [f" at {score.place}" if score.place and names.count(score.data) > 1 else "" for score in scores]
+    return [f"Score ({score.data}{place}): {_score_text(score)}" for score, place in zip(scores, places, strict=True)]
 
 
 def _score_text(score: StoredScore) -> str:

@@ -13,14 +13,16 @@ from safetensors.torch import load_file
 
 from llm_node.results import export_check, rounding_check
 from llm_node.results.exact_match import OUT_OF_TIME
-from llm_node.results.export_check import export_and_check
+from llm_node.results.export_check import export_and_check, read_export
 from llm_node.results.export_options import ExportOptions
+from llm_node.results.objective_loss import objective_batches, objective_losses
 from llm_node.results.rounding_check import NeedsFloat32Error, check_same_loss
 from llm_node.results.scores import AnswerScore, Prediction
 from llm_node.results.trained_model import TrainedModel
 from tests.llm_node.cli.runner import done
 from tests.llm_node.results.exports import checked, loss_with_code_of_card, started
 from tests.model.architectures.wrapped.families import publish, trials_in_this_process
+from tests.model.training.pairs import DPO, chat_model, polite_pairs, write_pairs
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -129,6 +131,27 @@ def test_weights_that_overflow_in_float16_get_float32(tmp_path: Path) -> None:
     mlp: Any = trained.model.layers[0].mlp
     mlp.up_proj.lora_B.data = 1e10 * mlp.up_proj.lora_B
     assert "float32, because it has values that are too large" in output_of(trained, tmp_path / "out")
+
+
+@pytest.mark.slow
+def test_with_dpo_the_loss_of_the_chosen_answers_must_hold_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    data = [str(write_pairs(tmp_path / "pairs.jsonl", polite_pairs(60)))]
+    base = chat_model(tmp_path / "base")
+    trained = started(tmp_path, model=str(base), noise=0.05, data=data, heldout_tokens=0, settings=DPO)
+
+    def damaged(*arguments: Any, **options: Any) -> TrainedModel:
+        exported = read_export(*arguments, **options)
+        for weight in exported.model.parameters():
+            weight.data = 3 * weight.data
+        return exported
+
+    same = objective_losses(trained, objective_batches(trained))
+    monkeypatch.setattr(export_check, "objective_losses", lambda *_, **__: same)
+    monkeypatch.setattr(export_check, "smaller_dtype", lambda *_: "float16")
+    monkeypatch.setattr(export_check, "check_same_score", Mock())
+    assert "has float16" in output_of(trained, tmp_path / "intact")
+    monkeypatch.setattr(export_check, "read_export", damaged)
+    assert "float32, because 16 bits change its loss on the chosen answers" in output_of(trained, tmp_path / "out")
 
 
 def test_a_run_on_local_data_is_not_rounded(

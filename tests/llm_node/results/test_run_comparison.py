@@ -85,7 +85,7 @@ def test_an_export_has_the_scores_of_its_run_which_runs_then_shows(
     (listed,) = [entry for entry in json.loads(done("runs", home, "--json"))["runs"] if entry["name"] == "good"]
     scores = {score.pop("data"): score for score in listed["scores"]}
     right, asked = run["exact_match"]["right"], run["exact_match"]["asked"]
-    assert scores["held-out"] == {"round": 1, "loss": run["loss"], "right": right, "asked": asked}
+    assert scores["held-out"] == {"place": "", "round": 1, "loss": run["loss"], "right": right, "asked": asked}
     assert scores["general questions"].items() >= general[0].items()
     assert f"% correct ({right}/{asked}), loss {run['loss']:.3f} after round 1" in done("runs", home)
 

@@ -51,4 +51,4 @@ async def test_peers_the_page_the_export_and_evaluate_agree_on_the_loss_of_the_p
     files = {"flipped.jsonl": flipped, "chats.jsonl": [{"prompt": "Hi", "completion": "Yes"}]}
     sources = [Source(str(write_pairs(tmp_path / name, records))) for name, records in files.items()]
     scores = pair_scores(trained, sources, reading=DEFAULT_READING, max_tokens=1000)
-    assert {name: score.accuracy for name, score in scores.items()} == {"held-out": 1.0, "flipped.jsonl": 0.0}
+    assert {data: score.accuracy for data, score in scores.items()} == {"held-out": 1.0, sources[0]: 0.0}
