@@ -70,6 +70,7 @@ def shareable_options(context: Any) -> dict[str, Any]:
         and _is_allowed(option)
         and section_of(option) != MACHINE_SECTION
         and not _takes_path(option)
+        and not (option.is_flag and context.params[option.name] == option.default)
     }
     if re.fullmatch(rf"\w+|{HUB_NAME}", model := context.params["model"]) and not os.path.exists(model):
         options["model"] = model

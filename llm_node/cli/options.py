@@ -264,7 +264,7 @@ ModelOption = Annotated[
 FromScratchOption = Annotated[
     bool,
     typer.Option(
-        "--from-scratch",
+        "--from-scratch/--no-from-scratch",
         rich_help_panel=RUN_SECTION,
         help="Take only the shape and tokenizer of a pretrained model, and start from random weights.",
     ),
@@ -282,7 +282,7 @@ LoraOption = Annotated[
 DpoOption = Annotated[
     bool,
     typer.Option(
-        "--dpo",
+        "--dpo/--no-dpo",
         help="Learn from pairs of a chosen and a rejected answer with DPO, instead of training only the chosen answers. It "
         "needs --lora, and has a tenth of the usual learning rate (docs/guides/objectives.md).",
     ),
@@ -376,7 +376,7 @@ HeldoutTokensOption = Annotated[
 MemorizeOption = Annotated[
     bool,
     typer.Option(
-        "--memorize",
+        "--memorize/--no-memorize",
         help="Learn every example by heart, as for a list of facts: hold nothing out, and train for 25 epochs or more "
         "unless you set a length. Up to 20 short conversations are memorized without this option.",
     ),
@@ -384,7 +384,7 @@ MemorizeOption = Annotated[
 KeepSkillsOption = Annotated[
     bool,
     typer.Option(
-        "--keep-skills",
+        "--keep-skills/--no-keep-skills",
         help="Keep a chat model's general skills, and the tasks of its earlier runs in this home. Each step also "
         "rehearses the initial model's own answers, which takes more time. Leave it out if all answers should change, "
         "as for a new style (docs/guides/objectives.md).",

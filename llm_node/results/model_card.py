@@ -12,6 +12,7 @@ from pathlib import Path
 from llm_node.results.export_folder import OLLAMA_FILE
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
+from llm_node.results.training_config import repeat_command
 from llm_node.results.training_settings import training_settings
 from model.data.system_prompt import default_prompt
 from model.formats.generation_settings import decodes_greedily, sampling_arguments
@@ -70,7 +71,7 @@ def model_card(trained: TrainedModel, options: ExportOptions, *, base: str, prec
         _amended_data(trained) or _data(manifest.data),
         "## Training",
         "\n".join(f"- {fact}" for fact in _training(trained)),
-        *_settings(trained),
+        *_settings(trained, base=base),
         "## How to use it",
         _usage(manifest, options, base=base, loading=loading),
         *_serving_advice(manifest, options, precision=precision),
@@ -142,15 +143,15 @@ def _source_line(name: str, num_tokens: int) -> str:
     return f"- `{printable(name).replace('`', ' ')}`: {num_tokens:,} tokens"
 
 
-def _settings(trained: TrainedModel) -> list[str]:
+def _settings(trained: TrainedModel, *, base: str) -> list[str]:
     manifest = trained.manifest
     rows = [f"| {name} | {value} |" for name, value in training_settings(manifest).items()]
     return [
         "## Settings",
         "The run began with these settings. In a swarm, the batch size and the learning rate follow its size.",
         "\n".join(["| setting | value |", "|---|---|", *rows]),
-        f"The file {CONFIG_FILE} has the options of the run, without folders and later amendments. To repeat it:",
-        f"    llm-node train --config {CONFIG_FILE}",
+        f"The file {CONFIG_FILE} has the options of the run, without folders, row filters and later amendments. To repeat it:",
+        f"    {repeat_command(manifest, trained.run_folder, base=base)}",
     ]
 
 

@@ -1,8 +1,8 @@
 """The train.toml of an export, with which `llm-node train --config` repeats its run.
 
 Model and data are named as in the manifest, which is public, so the file has no path or address. The other options are
-those that `train` was given, so that the defaults still adapt if somebody changes the data. A home that has not run that
-command writes the settings of the manifest instead.
+those that `train` was given, so that the defaults still adapt if somebody changes the data. The conditions of `--where`
+are left out, because they quote the data. A home that has not run `train` writes the settings of the manifest instead.
 """
 
 import json
@@ -13,7 +13,6 @@ from typing import Any
 import tomlkit
 
 from model.architectures.presets import PRESETS
-from model.data.reading.secrets import redact
 from node.storage.origin import CONFIG_FILE, CONFIG_HEADING, read_origin
 from protocol.helpers.safe_text import printable
 from protocol.run.manifest import DataSpec, Manifest
@@ -40,20 +39,11 @@ def training_config(manifest: Manifest, folder: Path | None, *, base: str) -> st
         base: the name on the Hub of the model that the run began with; empty if it has none.
     """
     given = _given_options(manifest, folder)
-    options = _manifest_options(manifest) if given is None else given
-    model = options.pop("model", "")
-    if manifest.is_fine_tuning:
-        model = "" if manifest.initial_state.adapters else base
-    options = ({"model": model} if model else {}) | _data_options(manifest.data) | options
-    missing = {
-        " --model FOLDER": not model,
-        " --own-data PATH": manifest.has_local_data,
-        " --where CONDITION": any(redact(condition)[1] for condition in options.get("where", ())),
-    }
-    if missing[" --where CONDITION"]:
-        del options["where"]
-    command = f"llm-node train --config {CONFIG_FILE}" + "".join(option for option in missing if missing[option])
+    options = _all_options(manifest, given, base=base)
+    command = _command(manifest, options)
     lines = [f"{CONFIG_HEADING} {manifest.name}. To repeat it in the folder with its data:", f"#   {command}"]
+    if options.pop("where", None):
+        lines.append("# The rows were filtered with --where. The conditions are left out, because they may be private.")
     if given is None:
         lines.append("# They come from its manifest, which lacks the options for reading the data.")
     settings = dict(setting.split("=", 1) for setting in options.pop("set", ()))
@@ -61,6 +51,28 @@ def training_config(manifest: Manifest, folder: Path | None, *, base: str) -> st
     if settings:
         lines += ["", "[set]", *(f"{field} = {_setting_value(text)}" for field, text in settings.items())]
     return "".join(f"{printable(line)}\n" for line in lines)
+
+
+def repeat_command(manifest: Manifest, folder: Path | None, *, base: str) -> str:
+    """The command that repeats the run, with placeholders for what `training_config` leaves out."""
+    return _command(manifest, _all_options(manifest, _given_options(manifest, folder), base=base))
+
+
+def _command(manifest: Manifest, options: dict[str, Any]) -> str:
+    missing = {
+        " --model FOLDER": "model" not in options,
+        " --own-data PATH": manifest.has_local_data,
+        " --where CONDITION": bool(options.get("where")),
+    }
+    return f"llm-node train --config {CONFIG_FILE}" + "".join(option for option in missing if missing[option])
+
+
+def _all_options(manifest: Manifest, given: dict[str, Any] | None, *, base: str) -> dict[str, Any]:
+    options = _manifest_options(manifest) if given is None else {**given}
+    model = options.pop("model", "")
+    if manifest.is_fine_tuning:
+        model = "" if manifest.initial_state.adapters else base
+    return ({"model": model} if model else {}) | _data_options(manifest.data) | options
 
 
 def _setting_value(text: str) -> str:

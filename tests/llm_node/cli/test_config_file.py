@@ -17,7 +17,7 @@ from llm_node.results.trained_model import load_trained
 from llm_node.results.training_config import training_config
 from llm_node.results.training_settings import training_settings
 from node.storage.home import Home
-from node.storage.origin import write_origin
+from node.storage.origin import RunOrigin, write_origin
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from tests.bootstrap.creation.prepared import write_records
@@ -76,6 +76,8 @@ def test_a_file_gives_the_run_of_the_same_command_line(train: Train, encoding: s
         ("tokens = 5000", "--epochs=2", ""),
         ("[set]\nsync.total_s = 60", "--tokens=1M", ""),
         ('where = ["a=1", "b=2"]', "--where=c=3", ""),
+        *((f"{key} = true", f"--no-{key}", "") for key in ("dpo", "keep-skills", "memorize", "from-scratch")),
+        ("dpo = true\nlora = 8\n[set]\ninner.dpo_beta = 0.3", "--no-dpo", "--lora=8"),
     ],
 )
 def test_the_command_line_overrides_the_file(train: Train, config: str, typed: str, kept: str) -> None:
@@ -144,12 +146,9 @@ def test_an_exports_file_has_the_given_options_without_anything_private(train: T
         "lr": 1e-3,
         "prompt-column": ["q"],
         "answer-column": "a",
-        "where": ["stars>=4"],
         "set": {"inner": {"sequence_tokens": 32}},
     }
-    assert train(config=text) == train(*shared, "--data=even.jsonl")
-    token = "hf_" + "aB3dE6gH9j" * 3 + "Kl2M"
-    assert token not in exported(train, tmp_path, *shared, f"--data={data}", f"--where=q!={token}")
+    assert train("--where=stars>=4", config=text) == train(*shared, "--data=even.jsonl")
     text = exported(train, tmp_path, *shared, "--data=local", f"--own-data={data}", f"--heldout={data}")
     assert tomllib.loads(text).keys() == {"model", "data", "heldout", "epochs", "lr", "set"}
     assert "--own-data PATH" in text
@@ -187,6 +186,13 @@ def test_the_file_of_a_run_from_scratch_has_its_model_and_only_a_requested_seed(
 ) -> None:
     options = tomllib.loads(training_config(planned_run("3m", overrides=settings), None, base=""))
     assert {key: options[key] for key in options.keys() - {"lr", "set"}} == expected | {"data": ["stdlib"]}
+
+
+def test_an_exports_file_says_that_rows_were_filtered_but_not_how(tmp_path: Path) -> None:
+    write_origin(tmp_path, RunOrigin(command="train", config={"model": "3m", "where": ["customer!=ACME"]}))
+    text = training_config(planned_run("3m", overrides={}), tmp_path, base="")
+    assert not any(private in text for private in ("customer", "ACME"))
+    assert "--config train.toml --where CONDITION\n# The rows were filtered" in text
 
 
 def test_an_export_does_not_replace_the_users_own_file(tmp_path: Path) -> None:

@@ -15,6 +15,7 @@ from node.checkpoints.approved import KeptCheckpoint, write_approved
 from node.learners.full_model_learner import FullModelLearner
 from node.status.store import StatusStore
 from node.storage.home import blobs_of
+from node.storage.origin import RunOrigin, write_origin
 from node.swarm.control_file import ControlFile
 from protocol.run.control import Approved, Control
 from protocol.run.records import SnapshotRef
@@ -89,6 +90,20 @@ def test_a_damaged_history_does_not_prevent_the_card(tmp_path: Path, run: Run, l
     assert "Peers" not in model_card(
         load_trained(home, None), ExportOptions(), base="", precision="float32", loading=Loading()
     )
+
+
+@pytest.mark.parametrize(("base", "missing"), [("", " --model FOLDER"), ("owner/base", "")])
+def test_the_command_to_repeat_a_run_asks_for_what_is_private(
+    tmp_path: Path, run: Run, learner: FullModelLearner, monkeypatch: pytest.MonkeyPatch, base: str, missing: str
+) -> None:
+    trained = load_trained(left_home(tmp_path, run, learner), None)
+    assert trained.run_folder
+    write_origin(trained.run_folder, RunOrigin(command="train", config={"where": ["customer!=ACME"]}))
+    monkeypatch.setattr(type(trained.manifest), "is_fine_tuning", True)
+    monkeypatch.setattr("llm_node.results.training_settings.base_digest", lambda _: "ab" * 32)
+    card = model_card(trained, ExportOptions(), base=base, precision="float32", loading=Loading())
+    assert f"    llm-node train --config train.toml{missing} --where CONDITION\n" in card
+    assert "ACME" not in card
 
 
 def test_the_card_mentions_new_data_even_if_its_list_is_missing(
