@@ -23,10 +23,13 @@ from protocol.version import OLDEST_STORED_FORMAT, STORED_FORMAT
 from tests.llm_node.cli.runner import done
 from tests.stored.archives import FORMATS, contents, folder_of, unknown_files, unpack
 from tests.stored.observing import evaluation, manifest_defaults, stored_values
-from tests.stored.writing import TRAIN_OPTIONS
+from tests.stored.writing import trained_runs
 
-RUNS = [*(f"organiser-{name}" for name in (*TRAIN_OPTIONS, "script", "hospitals")), "volunteer-hospitals"]
 each_format = pytest.mark.parametrize("number", FORMATS)
+
+
+def runs_in(number: int) -> list[str]:
+    return [*(f"organiser-{name}" for name in (*trained_runs(number), "script", "hospitals")), "volunteer-hospitals"]
 
 
 def is_within(old: Any, new: Any) -> bool:
@@ -53,8 +56,8 @@ def test_a_setting_that_a_manifest_leaves_out_keeps_its_value(number: int, tmp_p
 @each_format
 def test_runs_keep_their_ids_settings_training_and_records(number: int, tmp_path: Path) -> None:
     expected = unpack(number, tmp_path)
-    assert sorted(expected) == sorted(RUNS)
-    for name in RUNS:
+    assert sorted(expected) == sorted(runs_in(number))
+    for name in runs_in(number):
         home, _, run = name.partition("-")
         manifest, folder = load_run(Home.at(tmp_path / home), run)
         found = stored_values(folder)
@@ -95,7 +98,7 @@ def test_all_runs_are_listed_and_removing_them_leaves_nothing_of_them(number: in
     expected = unpack(number, tmp_path)
     at = f"--home={tmp_path / 'organiser'}"
     listed = done("runs", at)
-    for name in RUNS[:-1]:
+    for name in runs_in(number)[:-1]:
         assert expected[name]["values"]["id"][:12] in listed
         done("runs", f"--remove={name.partition('-')[2]}", "--force", at)
     left = {re.sub(r"\..*", "", name) for name in contents(tmp_path / "organiser") if name != HomeFile.PREPARED_LOCK}
@@ -103,8 +106,7 @@ def test_all_runs_are_listed_and_removing_them_leaves_nothing_of_them(number: in
 
 
 @pytest.mark.slow
-@each_format
-@pytest.mark.parametrize("name", RUNS)
+@pytest.mark.parametrize(("name", "number"), [(name, number) for number in FORMATS for name in runs_in(number)])
 def test_a_run_gives_the_same_weights_and_losses(number: int, name: str, tmp_path: Path) -> None:
     expected = unpack(number, tmp_path)[name]
     home, _, run = name.partition("-")

@@ -8,6 +8,7 @@ The keys in it are used nowhere else. The archive of a released format is never 
 """
 
 import contextlib
+import json
 import os
 import re
 import runpy
@@ -45,6 +46,13 @@ TRAIN_OPTIONS = {
     "local": [*_NEW_MODEL, *_LOCAL, "--own-data=own.txt", "--days=1000"],
     "stages": [*_NEW_MODEL, "--data=text.txt", "--stages=2", _LONG],
 }
+_CHAT = ["--model=chat", "--lora=2", "--data=pairs.jsonl", _LONG, *_STEPS[1:]]
+OBJECTIVE_OPTIONS = {"pairs": [*_CHAT, "--dpo"], "skills": [*_CHAT, "--keep-skills"]}
+"""The runs that archives have from format 28 on."""
+_TEMPLATE = (
+    "{% for message in messages %}{{ message.role[0] + ':' + message.content + '<end>' }}{% endfor %}"
+    "{% if add_generation_prompt %}a:{% endif %}"
+)
 VOLUNTEER = ["join", *NETWORK, *TRAINING, "--home=volunteer", "--name=anna", "--data=own.txt", "--noise=1"]
 SCRIPT = f"""
 import time, torch, llm_node
@@ -60,8 +68,13 @@ with llm_node.Swarm(host, model, home="organiser", name="host", options={NETWORK
 """
 
 
+def trained_runs(number: int) -> list[str]:
+    """The runs of `train` in the archive of this format."""
+    return [*TRAIN_OPTIONS, *(OBJECTIVE_OPTIONS if number >= 28 else ())]
+
+
 def train_arguments(name: str) -> list[str]:
-    return ["train", f"--name={name}", *TRAIN_OPTIONS[name], *TRAINING, *HOSTING]
+    return ["train", f"--name={name}", *(TRAIN_OPTIONS | OBJECTIVE_OPTIONS)[name], *TRAINING, *HOSTING]
 
 
 class Writer:
@@ -95,7 +108,7 @@ class Writer:
     def write_homes(self) -> None:
         self.run("limits", "--duty=30", "--home=organiser")
         self.run(*train_arguments("finished"))
-        for name in list(TRAIN_OPTIONS)[1:]:
+        for name in trained_runs(format_of(self._source))[1:]:
             self._train_until_approved(*train_arguments(name))
         with self.python("script.py"):
             pass
@@ -160,10 +173,21 @@ def write_user_files(folder: Path) -> None:
     torch.manual_seed(0)
     transformers.GraniteForCausalLM(config).bfloat16().save_pretrained(folder / "base")
 
+    fast.chat_template = _TEMPLATE
+    fast.save_pretrained(folder / "chat")
+    shape = {"vocab_size": 280, "hidden_size": 16, "intermediate_size": 32, "max_position_embeddings": 512}
+    transformers.LlamaForCausalLM(transformers.LlamaConfig(**shape, **settings)).save_pretrained(folder / "chat")
+    pairs = ({"prompt": f"Line {n}?", "chosen": f"{n * n} is a square.", "rejected": "No."} for n in range(300))
+    (folder / "pairs.jsonl").write_text("".join(json.dumps(pair) + "\n" for pair in pairs))
+
+
+def format_of(source: Path) -> int:
+    numbers = runpy.run_path(str(source / "protocol" / "version.py"))
+    return int(numbers.get("STORED_FORMAT") or numbers["FORMAT"])
+
 
 def write_archive(source: Path, folder: Path) -> Path:
-    numbers = runpy.run_path(str(source / "protocol" / "version.py"))
-    path = ARCHIVES / f"{numbers.get('STORED_FORMAT') or numbers['FORMAT']}.tar.xz"
+    path = ARCHIVES / f"{format_of(source)}.tar.xz"
     with tarfile.open(path, "w:xz") as archive:
         for entry in sorted(folder.iterdir()):
             if not entry.name.endswith("-model"):  # `expected` has these weights
