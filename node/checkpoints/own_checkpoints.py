@@ -135,6 +135,10 @@ class Checkpoints:
             return await self._write(state, is_full=fits and loop.time() >= self._weights_only_until_s)
         if self._saved_in_full == _version(state, notes_to_save(self._facts)):
             return True
+        if fits and _is_large(state) and self._num_saved_changes != state.num_changes:
+            await self._write(
+                state, is_full=False, final=True
+            )  # a service manager may kill the peer during a long save
         with contextlib.suppress(OutOfMemoryError):  # the weights alone need less
             if fits and await self._write(state, is_full=True, final=True):
                 return True
@@ -143,11 +147,11 @@ class Checkpoints:
 
     def _has_room_for_full(self, state: TrainingState) -> bool:
         """A peer starts only if the disk has room for the full checkpoints of a small model. Those of a large one
-        must leave as much room again for the rest of the run."""
-        if (num_weights := len(state.flat.theta)) <= SMALL_MODEL_WEIGHTS:
+        must leave as much room again for the rest of the run, and would only delay its end."""
+        if not _is_large(state):
             return True
-        needed_bytes = 2 * self._num_parts * num_weights * MAX_FULL_BYTES_PER_WEIGHT
-        if state.gathers_state and free_memory_bytes() < needed_bytes:
+        needed_bytes = 2 * self._num_parts * len(state.flat.theta) * MAX_FULL_BYTES_PER_WEIGHT
+        if state.has_ended or (state.gathers_state and free_memory_bytes() < needed_bytes):
             return False
         with contextlib.suppress(OSError):
             return shutil.disk_usage(self._folder.parent).free >= needed_bytes
@@ -167,9 +171,8 @@ class Checkpoints:
             save_checkpoint(self._folder, tensors, meta | notes, generation=generation)
 
         def take(may_stage: bool) -> _Taken:
-            with (
-                spending("checkpoints") if may_stage else contextlib.nullcontext()
-            ):  # otherwise `write` is on this thread
+            # Without staging, this runs inside the block of `write`, on the same thread.
+            with spending("checkpoints") if may_stage else contextlib.nullcontext():
                 tensors, meta = state.checkpoint() if is_full else state.weights_only_checkpoint()
                 if (staged := state.stage(tensors) if may_stage else None) is None:
                     save(tensors, meta)
@@ -180,7 +183,7 @@ class Checkpoints:
                 taken = self._compute.between_steps(take, self._compute.is_beside_steps)
                 if taken.staged is not None:
                     save(taken.tensors | taken.staged.take(), taken.meta)
-                    release_pinned_memory()
+                    self._compute.between_steps(release_pinned_memory)
             self._num_saved_changes = taken.num_changes
             self._saved_in_full = taken.version if is_full else None
             self.saved_ledger = ledger
@@ -209,6 +212,10 @@ class Checkpoints:
         """Warn the owner that a checkpoint could not be saved."""
         text = f"Could not save a checkpoint: {reason}"
         self._events.warn("checkpoint_failed", text, until=["checkpoint_saved"], reason=reason)
+
+
+def _is_large(state: TrainingState) -> bool:
+    return len(state.flat.theta) > SMALL_MODEL_WEIGHTS
 
 
 def _version(state: TrainingState, notes: dict[str, str]) -> str:

@@ -99,7 +99,8 @@ class TrainingState:
         """The key of the invitation with which this peer has trained its `tokens`."""
         self.num_changes = 0
         """Grows whenever the weights change."""
-        self._has_ended = False
+        self.has_ended = False
+        """Whether `end_training` was called."""
         self.num_divergences = 0
         """Number of rounds whose training was discarded, because the weights were not finite."""
         self.losses = LossHistory()
@@ -119,7 +120,7 @@ class TrainingState:
     @spending("averaging")
     def end_training(self) -> None:
         """Add the training since each slice's last exchange to `base`. Call this when the last exchange is over."""
-        self._has_ended = True
+        self.has_ended = True
         self.num_changes += 1
         self._learner.read_weights(ALL_WEIGHTS)
         if math.isfinite(float(torch.linalg.vector_norm(self.flat.theta))):
@@ -373,7 +374,7 @@ class TrainingState:
     def weights_only_checkpoint(self) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Like `checkpoint`, but only with θ and the EMA. A peer continues from it as from another peer's snapshot."""
         self._learner.read_weights(ALL_WEIGHTS)
-        theta = self.replica.base if self._has_ended else self.flat.theta  # θ may have only 16 bits
+        theta = self.replica.base if self.has_ended else self.flat.theta  # θ may have only 16 bits
         tensors = {"theta": theta if theta.sum().isfinite() else self.replica.base}
         if self._ema is not None:
             tensors["ema"] = self._ema
