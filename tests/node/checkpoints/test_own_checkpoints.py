@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -76,7 +77,7 @@ async def test_a_large_model_keeps_its_optimizer_over_a_pause_if_there_is_room(
         has_optimizer.append(any(name.startswith("optimizer.") for name in saved.tensors))
         await asyncio.sleep(MAX_LOST_TRAINING_S)
     assert has_optimizer == ([False] * 3 if is_cluster_without_ram else [True, False, True])
-    max(tmp_path.glob("*.checkpoint")).unlink()  # as if the peer was killed during its last save
+    (tmp_path / max(os.listdir(tmp_path))).unlink()  # as if the peer was killed during its last save
     saved = load_newest(tmp_path)
     assert saved is not None
     assert (saved.meta["tokens"] == learner.state.tokens) != is_cluster_without_ram
