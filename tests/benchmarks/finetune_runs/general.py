@@ -80,7 +80,7 @@ QUESTIONS = {
 """A correct answer has a word that begins with the given pattern."""
 _ANSWER_TOKENS = 24
 _TASK_MARKS = re.compile("[_{]")
-"""Those of a label or of JSON."""
+"""The marks of a label or of JSON."""
 
 
 @torch.no_grad()
