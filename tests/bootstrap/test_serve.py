@@ -135,7 +135,7 @@ def test_empty_private_text_is_replaced_by_the_public_text(tmp_path: Path, run: 
 async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
     events, recorded = recording()
     status = document_of().model_copy(update={"notices": [NO_AUDITS]})
-    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
+    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0, directory=Mock(all_records={})))
     await watch.poll()
     await watch.poll()
     assert recorded.texts("notice") == [NO_AUDITS.text]
@@ -145,7 +145,7 @@ async def test_the_organiser_is_warned_once_that_no_node_audits() -> None:
 async def test_the_organiser_is_warned_once_of_a_run_that_stays_too_short() -> None:
     events, recorded = recording()
     status = document_of().model_copy(update={"notices": [notice("too_short", "Any wording.")]})
-    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0))
+    watch = SwarmWatch(Mock(events=events, status=lambda: status, heartbeat_s=1.0, directory=Mock(all_records={})))
     await watch.poll()
     assert not recorded.texts("run_too_short")
     for _ in range(20):
@@ -156,7 +156,7 @@ async def test_the_organiser_is_warned_once_of_a_run_that_stays_too_short() -> N
 @virtual
 async def test_the_log_names_each_phase_of_the_ending_once() -> None:
     events, recorded = recording()
-    node = Mock(events=events, heartbeat_s=1.0)
+    node = Mock(events=events, heartbeat_s=1.0, directory=Mock(all_records={}))
     watch = SwarmWatch(node)
     status = document_of()
     for phase in ("averaging", "averaging", "approving", "approved"):
