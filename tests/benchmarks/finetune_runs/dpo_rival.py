@@ -2,7 +2,7 @@
 
 These are bf16 only where it is faster, no activation checkpointing, batches of similar length, and fused AdamW. In a single epoch,
 precomputing the reference saves nothing. The rival trains on all pairs, and measures no held-out loss. It writes the merged
-model. The last line is a JSON object.
+model. The last line is a JSON object with CPU seconds.
 """
 
 import argparse
@@ -58,12 +58,14 @@ def main() -> None:
         processing_class=tokenizer,
         peft_config=LoraConfig(r=16, lora_alpha=32, target_modules="all-linear", task_type="CAUSAL_LM"),
     )
-    started_s = time.perf_counter()
+    started_s = time.process_time()
     num_steps = trainer.train().global_step
-    training_s = time.perf_counter() - started_s
+    training_s = time.process_time() - started_s
     trainer.model.merge_and_unload().save_pretrained(arguments.output)
     tokenizer.save_pretrained(arguments.output)
-    print(json.dumps({"training_s": round(training_s, 1), "steps": num_steps, "exported_at_s": time.time()}))
+    print(
+        json.dumps({"training_s": round(training_s, 1), "steps": num_steps, "export_s": round(time.process_time(), 1)})
+    )
 
 
 if __name__ == "__main__":

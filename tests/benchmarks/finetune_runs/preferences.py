@@ -1,13 +1,12 @@
 """DPO on public pairs: one step beside trl's, a whole run beside trl (dpo_rival.py), and a run with a friend.
 
 transformers judges all exports on the test pairs, with the base as the reference. `chosen_loss` is the usual loss of the chosen
-answers, which shows whether they have become less likely.
+answers, which shows whether they have become less likely. Each contender has one thread, and all times are CPU seconds.
 """
 
 import contextlib
 import json
 import tempfile
-import time
 from functools import cache
 from pathlib import Path
 
@@ -17,16 +16,16 @@ from torch.nn import functional as F
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from protocol.run.manifest import DPO_BETA
-from tests.benchmarks.clock_runs.commands import NETWORK, Command, wait_for_end
-from tests.benchmarks.finetune_runs.contenders import FineTune, last_line_of, ours
+from tests.benchmarks.clock_runs.commands import NETWORK, Command, wait_for_end, watch
+from tests.benchmarks.finetune_runs.contenders import FineTune, last_line_of
 from tests.benchmarks.finetune_runs.judge import Encoded, answer_logits
 from tests.benchmarks.results import Figures
 from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 from tests.model.training.pairs import Pair, dpo_run, ours_and_trl, with_adapters
 
-RIVAL_RATES = 1e-4, 3e-4, 1e-3
-_OPTIONS = "--dpo", "--seed=0", "--no-public-relays"
+RIVAL_RATES = 3e-4, 1e-3
+_PEER = "--threads=1", "--no-public-relays", *NETWORK
 _STEP_PAIRS = 4
 _BATCH_SIZE = 16
 
@@ -50,7 +49,8 @@ def one_step(run: FineTune, tasks: Path) -> Figures:
 def beside_trl(run: FineTune, tasks: Path) -> Figures:
     """The rival takes its best rate by the test loss."""
     task = tasks / run.task
-    own = ours(run, tasks, *_OPTIONS, judge=lambda model, task, one_thread: _judged(model, task, base=run.model))
+    own = _ours(run, tasks, num_peers=1)
+    print(own, flush=True)
     tried = [_rival(run, task, rate=rate) for rate in RIVAL_RATES]
     rival = min(tried, key=lambda figures: figures["loss"])
     return {
@@ -64,36 +64,50 @@ def beside_trl(run: FineTune, tasks: Path) -> Figures:
 
 
 def with_a_friend(run: FineTune, tasks: Path) -> Figures:
-    """Both peers have one thread, and the run waits for the friend. This is not timed."""
+    """The run waits for the friend. The times are the organiser's."""
+    return _ours(run, tasks, num_peers=2)
+
+
+def _ours(run: FineTune, tasks: Path, *, num_peers: int) -> Figures:
+    """The times include those of the bootstrap node."""
     download(run.model)
     with tempfile.TemporaryDirectory(prefix="finetune-") as place, contextlib.ExitStack() as stack:
         folder = Path(place)
-        options = [*run.options(tasks), *_OPTIONS, "--min-peers=2", "--output=model", "--http=127.0.0.1:0"]
-        train = stack.enter_context(Command("organiser", ["train", *options, "--threads=1", *NETWORK], folder=folder))
-        joining = ["join", f"--peer={train.wait_for_link()}", "--threads=1", "--no-public-relays", *NETWORK]
-        friend = stack.enter_context(Command("friend", joining, folder=folder, prefix=["env", "HF_HUB_OFFLINE=1"]))
+        options = [*run.options(tasks), "--dpo", "--seed=0", f"--min-peers={num_peers}", "--output=model"]
+        train = stack.enter_context(
+            Command("organiser", ["train", *options, "--http=127.0.0.1:0", *_PEER], folder=folder)
+        )
+        peers = [train]
+        if num_peers > 1:
+            joining = ["join", f"--peer={train.wait_for_link()}", *_PEER]
+            peers.append(
+                stack.enter_context(Command("friend", joining, folder=folder, prefix=["env", "HF_HUB_OFFLINE=1"]))
+            )
+        watch(peers)
         print(train.finish(), flush=True)
-        wait_for_end([friend])
-        print(friend.output(), flush=True)
-        tokens = [sum(step["tokens"] for step in peer.events("step")) for peer in (train, friend)]
+        wait_for_end(peers)
+
+        def cpu_s(start_s: float, end_s: float) -> float:
+            return round(train.peer_cpu.used_s(start_s, end_s) + train.bootstrap_cpu.used_s(start_s, end_s), 1)
+
+        started, steps = train.events("training")[0], train.events("step")
+        tokens = [sum(step["tokens"] for step in peer.events("step")) for peer in peers]
         return {
-            "friend_fraction": round(tokens[1] / sum(tokens), 3),
+            "training_s": cpu_s(started["t"], steps[-1]["t"]),
+            "export_s": cpu_s(train.started_s, train.time_of("The model is in ")),
+            "steps": len(steps),
+            "rate": started["lr"],
+            "precision": started["precision"],
+            "friend_fraction": round(1 - tokens[0] / sum(tokens), 3),
             **_judged(folder / "model", tasks / run.task, base=run.model),
         }
 
 
 def _rival(run: FineTune, task: Path, *, rate: float) -> Figures:
-    with tempfile.TemporaryDirectory(prefix="finetune-") as output, MachineMeter() as meter:
-        started_s = time.time()
+    with tempfile.TemporaryDirectory(prefix="finetune-") as output:
         arguments = [download(run.model), task, output, f"--rate={rate}", f"--epochs={run.epochs}"]
-        figures = last_line_of("dpo_rival", arguments, meter)
-        return {
-            "training_s": figures["training_s"],
-            "export_s": round(figures["exported_at_s"] - started_s, 1),
-            "steps": figures["steps"],
-            "rate": rate,
-            **_judged(Path(output), task, base=run.model),
-        }
+        figures = last_line_of("dpo_rival", arguments, MachineMeter(), one_thread=True)
+        return figures | {"rate": rate} | _judged(Path(output), task, base=run.model)
 
 
 def _judged(model: Path, task: Path, *, base: str) -> Figures:

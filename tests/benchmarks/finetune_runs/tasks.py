@@ -90,8 +90,8 @@ def polite(read: Reader) -> dict[str, list[dict[str, str]]]:
     pairs = [
         one for one in pairs if one["chosen"] != one["rejected"] and sum(map(len, one.values())) <= _MAX_PAIR_CHARS
     ]
-    drawn = random.Random(0).sample(pairs, 320)
-    return {"train": drawn[:160], "test": drawn[160:]}
+    drawn = random.Random(0).sample(pairs, 180)
+    return {"train": drawn[:80], "test": drawn[80:]}
 
 
 def _fetch(repository: str, source: tuple[str, str]) -> Reader:
