@@ -82,7 +82,8 @@ def test_a_heldout_loss_that_does_not_fit_is_measured_one_sequence_at_a_time(
 @pytest.mark.expects_warning("the loss of this round was not measured: full")
 @virtual
 async def test_without_enough_memory_the_heldout_loss_is_not_measured(learner: FullModelLearner) -> None:
-    learner.compute = Mock(run=AsyncMock(side_effect=OutOfMemoryError("full")))
+    failing = AsyncMock(side_effect=OutOfMemoryError("full"))
+    learner.compute = Mock(run=failing, run_beside_steps=failing)
     assert await learner.heldout_loss() is None
     assert await Learner.heldout_loss(learner) is None
 

@@ -83,7 +83,7 @@ async def test_only_the_organisers_peer_leaves_public_downloaders_to_the_bootstr
         assert (asyncio.get_running_loop().time() < 3 * PATIENCE_S) == (invited_as == OWN_NAME)
         await asyncio.sleep(PATIENCE_S / 3)
     reports = [(event["training"], event["has_trainers"]) for event in swarm.events("organiser", "swarm")]
-    assert reports[-2:] == [(0, True), (0, False)]
+    assert reports[-2:] == [(0, invited_as != OWN_NAME), (0, False)]  # nobody waits for the own peer
 
 
 @virtual
