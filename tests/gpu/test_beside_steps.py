@@ -67,7 +67,7 @@ def test_averaging_beside_the_steps_gives_the_same_weights(gpu: Gpu, run: Run) -
             start = learners[0].flat.theta.cpu().clone()
             asyncio.run(exchange_rounds(learners, exact, is_beside=is_beside))
             thetas.append(learners[0].flat.theta.cpu())
-        assert torch.dist(*thetas) < 1e-3 * torch.dist(thetas[0], start), method
+        assert torch.dist(thetas[0], thetas[1]) < 1e-3 * torch.dist(thetas[0], start), method
 
 
 @on(GpuSpec(), real=False)
