@@ -24,7 +24,7 @@ from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 from tests.model.training.pairs import Pair, dpo_run, ours_and_trl, with_adapters
 
-RIVAL_RATES = 3e-4, 1e-3
+RIVAL_RATES = 1e-4, 3e-4, 1e-3
 _PEER = "--threads=1", "--no-public-relays", *NETWORK
 _STEP_PAIRS = 4
 _BATCH_SIZE = 16
