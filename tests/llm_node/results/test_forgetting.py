@@ -81,7 +81,7 @@ def test_both_commands_show_a_lost_answer_and_the_remedy(folder: Path, trained: 
     ):
         assert "General questions: 1/10 correct\n" in shown
         assert "prompt  Who wrote Hamlet?\n  before  It is Shakespeare …\n  after   card_expired" in shown
-        assert "Use it only for that task, and the initial model for everything else." in shown
+        assert "Use it only for that task, or train again with --keep-skills." in shown
         assert "\x1b" not in shown
     entry = json.loads(done("evaluate", home, "--json"))["general_questions"]
     assert (entry["asked"], entry["right"], entry["has_forgotten"]) == (10, 1, True)
