@@ -61,8 +61,11 @@ _GRAPH_BYTES = 96 << 10
 """The objects that autograd keeps for one layer, however small that is."""
 _PLANNED_TOKEN_BYTES = 4 * 4
 """A token of a `Batch` has an id, a position, a target and the target's place, each in int32."""
-STAGED_CHUNK_VALUES = 1 << 20
-"""The result of an exchange is added to a GPU's weights in chunks of this size (node/computing/staging.py)."""
+
+
+def staged_chunk_values(slice_values: int) -> int:
+    """The result of an exchange is added to a GPU's weights in chunks of this size (node/computing/staging.py)."""
+    return min(slice_values // 16 + 1, 1 << 20)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -137,7 +140,7 @@ class MemoryFormulas:
         step = self.step_bytes(micro_batch_size)
         slice_values = count_trained(self.part) / exchange_plan(self.manifest).num_slices
         # Stochastic rounding makes two more arrays.
-        staging = (12 if self.optimizations.bf16_weights else 4) * min(slice_values, STAGED_CHUNK_VALUES)
+        staging = (12 if self.optimizations.bf16_weights else 4) * staged_chunk_values(int(slice_values))
         if self.optimizations.num_streamed_layers:
             return max(step, staging)
         num_graphs = MAX_GRAPHS if self.manifest.may_have_conversations else 2  # text has a full and a last micro-batch

@@ -15,7 +15,7 @@ from torch import Tensor
 from kernels.stochastic_rounding import write_rounded
 from model.hardware.devices import has_own_memory, record_event
 from model.hardware.memory import free_memory_bytes
-from model.training.memory_formulas import STAGED_CHUNK_VALUES
+from model.training.memory_formulas import staged_chunk_values
 from protocol.errors import is_out_of_memory
 
 RAM_FACTOR = 4
@@ -64,9 +64,8 @@ def _pinned_if_possible(pin: Callable[[], Tensor], *, otherwise: Callable[[], Te
 
 def queue_addition(theta: Tensor, difference: Tensor) -> None:
     """θ ← θ + `difference`, which is fp32 and `pinned`. Call this on the compute thread."""
-    for weights, change in zip(
-        torch.split(theta, STAGED_CHUNK_VALUES), torch.split(difference, STAGED_CHUNK_VALUES), strict=True
-    ):
+    size = staged_chunk_values(len(theta))
+    for weights, change in zip(torch.split(theta, size), torch.split(difference, size), strict=True):
         write_rounded(weights, change.to(theta.device, non_blocking=True).add_(weights))
 
 
