@@ -33,6 +33,7 @@ nav:
       - docs/guides/network.md
       - docs/guides/mirrors.md
       - docs/guides/evaluation.md
+      - docs/guides/objectives.md
       - docs/guides/config.md
       - docs/guides/export.md
       - docs/guides/ollama.md
