@@ -23,6 +23,8 @@ PART_SUFFIXES = STATE_SUFFIX, EXPONENTS_SUFFIX, ".absmax", ".quant_map", ".neste
 """The tensors that belong to a weight have its name, followed by these."""
 _BLOCK_SIZES = 64, 128, 256, 512, 1024, 2048, 4096
 _LEVELS = np.array(NF4_LEVELS, dtype=np.float32)
+_CACHED_BLOCKS = 4096
+"""So many blocks stay in a core's cache during the many passes of quantizing."""
 
 
 class Nf4Weight(NamedTuple):
@@ -87,18 +89,25 @@ def read_mxfp4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Mxfp4
 
 def nf4_scales(values: Tensor) -> Tensor:
     """The fp32 scale of each block of NF4_BLOCK values."""
-    return values.view(-1, NF4_BLOCK).float().abs().amax(dim=1)
+    pieces = torch.split(values.view(-1, NF4_BLOCK), _CACHED_BLOCKS)
+    return torch.cat([blocks.float().abs().amax(dim=1) for blocks in pieces])
 
 
 def nf4_codes(values: Tensor) -> Tensor:
     """For each scaled value the index of the nearest level, two per byte."""
+    return torch.cat([*map(_codes, torch.split(values.view(-1, NF4_BLOCK), _CACHED_BLOCKS))])
+
+
+def _codes(blocks: Tensor) -> Tensor:
+    blocks = blocks.to(torch.float32, copy=True)
     # bitsandbytes multiplies by the reciprocal. A division would round some values to the other level.
-    factors = nf4_scales(values).clamp(min=torch.finfo(torch.float32).tiny).reciprocal()
-    scaled = (values.view(-1, NF4_BLOCK) * factors[:, None]).flatten().numpy()
+    factors = nf4_scales(blocks).clamp(min=torch.finfo(torch.float32).tiny).reciprocal()
+    scaled = blocks.mul_(factors[:, None]).flatten().numpy()
     indices = np.zeros(len(scaled), np.uint8)
     for midpoint in (_LEVELS[:-1] + _LEVELS[1:]) / 2:  # faster than a binary search
-        indices += scaled > midpoint
-    return torch.from_numpy(indices[::2] << 4 | indices[1::2])
+        indices += (scaled > midpoint).view(np.uint8)
+    pairs = indices.view("<u2")
+    return torch.from_numpy((pairs << 4 | pairs >> 8).astype(np.uint8))
 
 
 def read_nf4(tensors: Mapping[str, Tensor], name: str, *, model: str) -> Nf4Weight:

@@ -8,6 +8,8 @@ weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our defa
     over_rival              our speed, divided by that of the faster rival
     chat                    tokens/s of one answer of 1.7B with adapters, and the same in transformers (gpu_runs/chat.py)
     of_matmul_rate          pretraining: the model's operations per second, divided by the rate of one large bf16 matmul
+    300m_with_friend        a minute with exchanges, checkpoints and evaluations, which `events` counts (gpu_runs/friend.py).
+                            `of_bare_step` is the speed divided by `bare_tokens_per_s`, that of steps with nothing between them
     1.7b_whole_run          300 conversations, three epochs: `total_s` from Enter to the export. `of_rival_time` compares that
     8b_4_bits_whole_run     the same for 8B in 4 bits, with `before_first_step_s` and `after_last_s` (gpu_runs/whole_run.py)
     curves                  the mean loss in each quarter of 200 steps: on the GPU, and on the CPU in fp32 with several seeds
@@ -71,7 +73,8 @@ FINE_TUNES = {
 CHAT_SHAPE = "1.7b"
 CHAT_TOOLS = "ours", "transformers", "transformers_compiled"
 PRETRAININGS = "100m", "300m", "1b"
-ROWS = (*FINE_TUNES, *PRETRAININGS, "chat", "curves")
+WITH_FRIEND, WITH_FRIEND_S = "300m_with_friend", 60.0
+ROWS = (*FINE_TUNES, *PRETRAININGS, WITH_FRIEND, "chat", "curves")
 
 
 class Bench:
@@ -104,6 +107,12 @@ class Bench:
         """Start ours, and the rivals if they can train this row."""
         if row in PRETRAININGS:
             return {"ours": self._ours(row, OUR_S, "--model", row, "--data", self._novels, "--tokens", "2B")}
+        if row == WITH_FRIEND:
+            options = "--model=300m", "--data", self._novels, "--tokens=40M", "--share-secrets"
+            ours = self._ours(row, WITH_FRIEND_S, *options)
+            friend = sys.executable, "-m", "tests.benchmarks.gpu_runs.friend", ours.folder / "log"
+            self._start(f"{row}-friend", friend, imports_project=True)
+            return {"ours": ours}
         if row == "chat":
             command = sys.executable, "-m", "tests.benchmarks.gpu_runs.chat", self._folder / "models" / CHAT_SHAPE
             return {tool: self._start(f"chat-{tool}", [*command, tool], imports_project=True) for tool in CHAT_TOOLS}
@@ -111,11 +120,11 @@ class Bench:
         model, data = self._folder / "models" / tune.shape, self._folder / f"{tune.chats}.jsonl"
         own = "--model", model, "--lora", "16", "--base-bits", str(tune.bits), "--data", data
         found = {"ours": self._ours(row, OUR_S, *own, vram_bytes=tune.vram_bytes)}
-        options = f"--bits={tune.bits}", f"--step-tokens={STEP_TOKENS}", f"--seconds={RIVAL_S}"
+        settings = f"--bits={tune.bits}", f"--step-tokens={STEP_TOKENS}", f"--seconds={RIVAL_S}"
         for name in self._arguments.rivals:
             python = self._arguments.unsloth_python if name == "unsloth" else sys.executable
             found[name] = self._start(
-                f"{row}-{name}", [python, rival.__file__, name, model, data, *options], imports_project=False
+                f"{row}-{name}", [python, rival.__file__, name, model, data, *settings], imports_project=False
             )
         return found
 
@@ -214,6 +223,8 @@ def measure(bench: Bench, rows: Sequence[str]) -> Iterator[tuple[str, Figures]]:
         shutil.rmtree(own["ours"].folder / "home", ignore_errors=True)
         if row in PRETRAININGS:
             figures["of_matmul_rate"] = round(figures["ours"].get("tflops", 0) / figures["matmul_tflops"], 3)
+        elif row == WITH_FRIEND and "failure" not in (ours := figures["ours"]):
+            figures["of_bare_step"] = round(ours["tokens_per_s"] / ours["bare_tokens_per_s"], 3)
         elif row.endswith("whole_run"):
             times_s = {name: figures[name]["total_s"] for name in own if "total_s" in figures[name]}
             if (our_s := times_s.pop("ours", None)) and times_s:

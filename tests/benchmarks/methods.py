@@ -10,6 +10,9 @@ The main rows train the `1m` preset on equal tokens, with the defaults.
     synchronous                          eight peers that average their gradients in every step; calculated from `ours_1`
     ours_4, ours_2, ours_1               fewer peers; `ours_1_…` are shorter
 
+The rows `gpu`, `gpu_noloco`, `gpu_diloco` and `gpu_1…` do the same with `10m` and 100M tokens, at the speed of an RTX 4090.
+They need a real GPU, and run only if `--rows` names them.
+
 The other rows train a scale model on slow links. Their lone runs are `single…`, `lora_single…` and `kinds_…`.
 
     equal8, churn        eight peers; in `churn`, each is offline for a third of the time
@@ -66,7 +69,9 @@ def main() -> None:
     parser.add_argument(
         "--data", type=Path, help="a folder with train/ and heldout/ (default: Python's standard library)"
     )
-    parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(ROWS))
+    parser.add_argument(
+        "--rows", nargs="+", choices=list(ROWS), default=[name for name in ROWS if ROWS[name].device == "cpu"]
+    )
     parser.add_argument("--jobs", type=int, default=2, help="runs at a time, one core each")
     parser.add_argument("--scale", type=float, default=1.0, help="factor for the length of all runs")
     arguments = parser.parse_args()

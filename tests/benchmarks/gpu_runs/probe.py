@@ -8,11 +8,13 @@ With the variable PROFILE, it then prints the slowest kernels of a step. VRAM_BY
 
 import asyncio
 import functools
+import itertools
 import json
 import os
 import sys
 import time
-from collections.abc import Generator
+from collections import Counter
+from collections.abc import Callable, Generator
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -23,6 +25,8 @@ from tests.benchmarks.results import Figures
 _WARM_UP_STEPS, _WARM_UP_S = 6, 2.0
 _PROFILED_STEPS = 2
 _MIN_STEPS = 4
+_BARE_S = 0.3
+_COUNTED_EVENTS = "exchange", "heldout_loss", "checkpoint_saved", "snapshot_published"
 
 
 class _Steps:
@@ -44,6 +48,10 @@ class _Steps:
         self._times_s.append(now_s := time.perf_counter())
         if self._first is None and len(self._times_s) > _WARM_UP_STEPS and now_s > self._times_s[1] + _WARM_UP_S:
             self._first = len(self._times_s) - 1
+
+    @property
+    def last_tokens(self) -> int:
+        return self._tokens[-1]
 
     def is_done(self, manifest: Any) -> bool:
         if not self._seconds or self._first is None or len(self._times_s) <= self._first + _MIN_STEPS:
@@ -77,12 +85,33 @@ class _Steps:
             "vram_gib": round(torch.cuda.max_memory_reserved() / 2**30, 1),
             "estimate_gib": round(MEMORY_MARGIN * needed_bytes / 2**30, 1),
             "mode": recipe.mode,
+            "events": _count_events(since_s=time.time() - (times_s[-1] - times_s[0])),
         }
 
 
 def _finish(figures: Figures) -> None:
     Path("partial").write_text(json.dumps(figures))
     Path("partial").rename(RESULT)
+
+
+def _count_events(*, since_s: float) -> dict[str, int]:
+    """The work around the steps. Exchanges are counted by their outcome."""
+    (path,) = Path("home").glob("runs/*/peer/runs/*/events.jsonl")
+    events = map(json.loads, path.read_text().split("\n")[:-1])
+    recent = (event for event in events if event["t"] >= since_s and event["event"] in _COUNTED_EVENTS)
+    return Counter(event.get("outcome", event["event"]) for event in recent)
+
+
+def _bare_step_s(step: Any) -> float:
+    """The time of a step that is repeated with nothing else between."""
+    import torch
+
+    times_s = []
+    while len(times_s) < 3 or times_s[-1] < times_s[1] + _BARE_S:
+        torch.cuda.synchronize()
+        times_s.append(time.perf_counter())
+        list(step())
+    return min(later - earlier for earlier, later in itertools.pairwise(times_s))
 
 
 def _profile(step: Any) -> None:
@@ -119,6 +148,8 @@ def _watch(steps: _Steps) -> None:
         steps.count(sequences)
         if steps.is_done(trainer.manifest):
             figures = steps.figures(trainer)
+            bare_s = _bare_step_s(lambda: real_step(trainer, sequences, **options))
+            figures["bare_tokens_per_s"] = round(steps.last_tokens / bare_s)
             if os.environ.get("PROFILE"):
                 _profile(lambda: real_step(trainer, sequences, **options))
             _finish(figures)
@@ -142,17 +173,22 @@ def _wait_for_turn() -> None:
         time.sleep(0.05)
 
 
-def main() -> None:
+def run_command(*, prepare: Callable[[], None]) -> None:
+    """Run `llm-node` with `sys.argv`. It sets variables for torch, so only `prepare` may import that."""
     from llm_node.__main__ import main as llm_node
     from llm_node.cli import main as command_line
 
-    steps = _Steps(seconds := float(sys.argv.pop(1)))
-    try:  # the command sets variables for torch, so that must be imported later
-        with mock.patch.object(command_line, "_await_last_argument", side_effect=functools.partial(_watch, steps)):
+    try:
+        with mock.patch.object(command_line, "_await_last_argument", side_effect=prepare):
             llm_node()
     except SystemExit as end:
         if end.code:
             raise
+
+
+def main() -> None:
+    steps = _Steps(seconds := float(sys.argv.pop(1)))
+    run_command(prepare=functools.partial(_watch, steps))
     if not seconds:
         _finish({"losses": steps.losses})
 

@@ -13,8 +13,8 @@ import time
 from collections.abc import Generator
 from pathlib import Path
 from typing import Any
-from unittest import mock
 
+from tests.benchmarks.gpu_runs.probe import run_command
 from tests.benchmarks.gpu_runs.turns import GO, READY, RESULT
 
 STEPS = "steps.json"
@@ -36,9 +36,6 @@ def _time(command: list[str]) -> None:
 
 
 def _train() -> None:
-    from llm_node.__main__ import main as llm_node
-    from llm_node.cli import main as command_line
-
     times_s: list[float] = []
 
     def watch() -> None:
@@ -55,9 +52,7 @@ def _train() -> None:
 
         FullModelTrainer.step = step  # type: ignore[method-assign]
 
-    # The command sets variables for torch, so that must be imported later.
-    with mock.patch.object(command_line, "_await_last_argument", side_effect=watch):
-        llm_node()
+    run_command(prepare=watch)
 
 
 if __name__ == "__main__":

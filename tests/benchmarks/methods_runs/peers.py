@@ -7,6 +7,8 @@ import math
 import random
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, cast
 from unittest import mock
 
 import torch
@@ -51,6 +53,8 @@ MAIN_LOSS_CHECK_STEPS = 1 / 3
 GPU_AUDIT_PAIR_S = 0.055 * ROUND_S / 60.0
 CPU_AUDIT_PAIR_S = 25.0 * ROUND_S / 60.0
 """The four forward passes of one pair of an audit with the 300m preset: on an RTX 4090, and with 100 GFLOPS on a CPU."""
+_ON_GPU: dict[str, Any] = {"precision": "bf16", "compiles": True, "micro_batch_size": 64}
+"""All peers share the memory of one GPU."""
 
 
 def train_swarm(swarm: RowSwarm) -> Figures:
@@ -111,10 +115,11 @@ class CheckedCompute(StepCompute):
         owed_s, self._owed_s = self._owed_s, 0.0
         await asyncio.sleep(owed_s)
         result = function(*args, **kwargs)
-        # The last part of a step has the time of all.
-        seconds = self._step_s * result.tokens / self._sequence_tokens if isinstance(result, StepStats) else 0.0
-        await asyncio.sleep(seconds)
-        return result, seconds
+        if not isinstance(result, StepStats):  # the last part of a step has the time of all
+            await asyncio.sleep(0.0)
+            return result, 0.0
+        await asyncio.sleep(seconds := self._step_s * result.tokens / self._sequence_tokens)
+        return cast(T, replace(result, device_s=0.0)), seconds
 
 
 class BootstrapCompute(VirtualCompute):
@@ -247,6 +252,8 @@ class RowSwarm:
             compute = self._compute(number)
             local = self._setup.kinds[self._row.local_data[number]] / "train" if self._row.local_data else None
             options = PeerOptions(threads=1, precision="fp32", local_data=local)
+            if self._row.device != "cpu":
+                options = replace(options, device=self._row.device, **_ON_GPU)
             self._peers[number] = Peer(self._setup.signed, resources, compute=compute, options=options)
             try:
                 await self._peers[number].run()

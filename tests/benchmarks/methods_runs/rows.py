@@ -3,6 +3,8 @@
 The main rows train the `1m` preset with the settings that `llm-node init` chooses. Each peer has the
 speed of one CPU core, an uplink of 20 Mbit/s, and a latency of 50 ms.
 
+The rows `gpu…` train `10m` on a real GPU, with the same links. Each peer has the simulated speed of an RTX 4090.
+
 The other rows train a *scale model* of 140,000 parameters. Their uplink is to that model what
 20 Mbit/s are to one of 300M parameters, so the product chooses that model's partners and slices.
 Speeds and lengths are given per period. Here that is always `ExchangePlan.planned_period_s`.
@@ -15,12 +17,15 @@ from typing import Any, Self
 
 from protocol.run.manifest import SyncSpec
 from protocol.run.sync_methods import DEFAULT_OUTER_OPTIMIZER, OUTER_METHODS
-from tests.benchmarks.methods_runs.texts import KINDS
+from tests.benchmarks.methods_runs.texts import KINDS, PACKAGES
 
 NUM_PEERS = 8
 TOKENS = 10_800_000
 """The tokens of all peers of a main row: a little over ten per parameter."""
 CORE_TOKENS_PER_S = 6000
+GPU_TOKENS = 100_000_000
+RTX_4090_TOKENS_PER_S = 750_000
+"""For `10m`, which needs 75 MFLOP per token. This is a third of the card's 165 TFLOP/s, and is not measured."""
 PERIODS = 80
 FAST = 4096
 """The speed of a fast peer with the scale model, in tokens per period."""
@@ -48,7 +53,9 @@ class Row:
     Args:
         speeds: for each peer, the tokens that it can train on in a period.
         tokens: of all peers. With 0, the run lasts for `periods` instead.
-        text: one of KINDS, or a folder with the subfolders "train" and "heldout".
+        model: the preset, unless the run fine-tunes.
+        device: on which all peers really compute.
+        text: one of KINDS, PACKAGES, or a folder with the subfolders "train" and "heldout".
         local_data: the kind of text of each peer, instead of `text`.
         pretraining_steps: above 0, the run fine-tunes a model that has taken these steps on Python code.
         settings: as for `--set`. All others have their defaults.
@@ -64,6 +71,8 @@ class Row:
     speeds: tuple[float, ...]
     tokens: int = 0
     periods: float = PERIODS
+    model: str = "1m"
+    device: str = "cpu"
     text: str | Path = "python"
     local_data: tuple[str, ...] = ()
     pretraining_steps: int = 0
@@ -99,13 +108,19 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
     return Row(speeds=speeds, tokens=TOKENS, settings={}, seed=seed, is_scale_model=False, baseline="1m")
 
 
-def _rival(name: str) -> Row:
+def _gpu_row(num_peers: int = NUM_PEERS) -> Row:
+    speeds = (RTX_4090_TOKENS_PER_S * SyncSpec().planned_round_s,) * num_peers
+    own = {"speeds": speeds, "tokens": GPU_TOKENS, "model": "10m", "device": "cuda", "text": PACKAGES}
+    return Row(**own, settings={}, is_scale_model=False, baseline="10m")
+
+
+def _rival(name: str, row: Row) -> Row:
     """As docs/guides/methods.md advises, the manifest names the number of other peers instead of "all"."""
     partners = NUM_PEERS - 1 if OUTER_METHODS[name].partners == "all" else "auto"
-    return _main_row().with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
+    return row.with_settings({"sync.outer_optimizer": name, "sync.partners": partners})
 
 
-_RIVALS = {name: _rival(name) for name in OUTER_METHODS if name != DEFAULT_OUTER_OPTIMIZER}
+_RIVALS = {name: _rival(name, _main_row()) for name in OUTER_METHODS if name != DEFAULT_OUTER_OPTIMIZER}
 EQUAL8 = Row(speeds=(FAST,) * 8)
 ADAMW = replace(EQUAL8, settings=TINY_MODEL | _BATCHES | {"inner.optimizer": "adamw"})
 _LORA8 = Row(
@@ -150,6 +165,12 @@ BASELINES = {
         "ours_1_half": _main_row(1).with_length(1 / 2),
         "ours_1": _main_row(1),
     },
+    "10m": {
+        "gpu_1_eighth": _gpu_row(1).with_length(1 / 8),
+        "gpu_1_quarter": _gpu_row(1).with_length(1 / 4),
+        "gpu_1_half": _gpu_row(1).with_length(1 / 2),
+        "gpu_1": _gpu_row(1),
+    },
     "single": alone(EQUAL8, {0.5: 1e-2, 1: 1e-2, 2: 1e-2, 4: 7e-3, 8: 5.6e-3}),
     "lora_single": alone(_LORA8, {1: 1e-2, 2: 7e-3, 4: 4e-3, 8: 2.8e-3}),
 }
@@ -160,6 +181,8 @@ ROWS = {
     "ours_less_traffic": _main_row().with_settings({"sync.min_round_s": _LESS_TRAFFIC_ROUND_S}),
     "ours_4": _main_row(4),
     "ours_2": _main_row(2),
+    "gpu": _gpu_row(),
+    **{f"gpu_{name}": _rival(name, _gpu_row()) for name in _RIVALS},
     **{name: row for rows in BASELINES.values() for name, row in rows.items()},
     "crowd": replace(GRID["crowd_all"], may_stand_by=True),
     "crowd_seed1": replace(GRID["crowd_all_seed1"], may_stand_by=True),

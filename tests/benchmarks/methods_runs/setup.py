@@ -19,6 +19,7 @@ from model.data.shards import decode_tokens
 from model.data.tokenizer import Tokenizer
 from model.formats.huggingface_export import built_files, export_huggingface
 from model.formats.merged_weights import MergedWeight
+from model.hardware.devices import all_devices
 from model.training.lr_schedule import planned_decay_fraction, warmup_fraction
 from model.training.recipe import Recipe
 from node.learners.full_model_learner import FullModelLearner
@@ -88,7 +89,7 @@ class Setup:
 
     def _request(self) -> RunRequest:
         row = self.row
-        model = str(_pretrain(self.folder / "base", row.pretraining_steps)) if row.pretraining_steps else "1m"
+        model = str(_pretrain(self.folder / "base", row.pretraining_steps)) if row.pretraining_steps else row.model
         if row.local_data:
             data = "local"
             heldout = write_public_text(self.folder / "public", self.kinds)
@@ -119,7 +120,8 @@ class Setup:
 
     def new_learner(self) -> FullModelLearner:
         """A trainer of the full model with its initial weights."""
-        return device_learner(self.manifest, heldout=self._heldout, store=self.store, recipe=Recipe(micro_batch_size=8))
+        recipe = Recipe(device=all_devices(self.row.device)[0], micro_batch_size=8)
+        return device_learner(self.manifest, heldout=self._heldout, store=self.store, recipe=recipe)
 
     def loss(self, weights: Mapping[str, Tensor]) -> float:
         """The held-out loss of the full model with these weights, in nats per token."""

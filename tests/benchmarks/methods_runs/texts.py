@@ -3,7 +3,7 @@
 import json
 import random
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import torch
@@ -15,12 +15,19 @@ DOCUMENT_CHARS = 1000
 """Whole documents are held out. With whole source files, the loss would depend on a few files."""
 KINDS = "python", "c++", "logs"
 """Python's standard library, torch's C++ headers, and invented server logs."""
+PACKAGES, _PACKAGE_CHARS = "packages", 120_000_000
+"""A larger text of about 40M tokens: the first Python sources of the installed packages."""
 
 
 def short_documents(kind: str) -> Iterator[str]:
-    """One of KINDS, in chunks of DOCUMENT_CHARS."""
-    documents = iter_stdlib() if kind == "python" else _headers() if kind == "c++" else _server_logs()
-    return (text[at : at + DOCUMENT_CHARS] for text in documents for at in range(0, len(text), DOCUMENT_CHARS))
+    """One of KINDS, or PACKAGES, in chunks of DOCUMENT_CHARS."""
+    read: dict[str, Callable[[], Iterator[str]]] = {
+        "python": iter_stdlib,
+        "c++": _headers,
+        "logs": _server_logs,
+        PACKAGES: _packages,
+    }
+    return (text[at : at + DOCUMENT_CHARS] for text in read[kind]() for at in range(0, len(text), DOCUMENT_CHARS))
 
 
 def write_text(folder: Path, documents: Iterable[str]) -> Path:
@@ -48,6 +55,16 @@ def write_public_text(folder: Path, kinds: Mapping[str, Path]) -> Path:
 def _headers() -> Iterator[str]:
     paths = sorted(Path(torch.__path__[0], "include", "torch").rglob("*.h"))
     return (path.read_text(errors="replace") for path in paths)
+
+
+def _packages() -> Iterator[str]:
+    paths = sorted(Path(torch.__path__[0]).parent.rglob("*.py"))
+    random.Random(0).shuffle(paths)
+    num_chars = 0
+    for path in paths:
+        yield (text := path.read_text(errors="replace"))
+        if (num_chars := num_chars + len(text)) > _PACKAGE_CHARS:
+            return
 
 
 def _server_logs() -> Iterator[str]:
