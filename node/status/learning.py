@@ -4,6 +4,7 @@ Held-out losses are measured on the same data each time, so two of them can be c
 local data, the training loss must do. It varies much from batch to batch, so only medians of it are compared.
 """
 
+import math
 from collections.abc import Sequence
 from itertools import groupby, pairwise
 from statistics import median
@@ -47,8 +48,11 @@ def _is_unmeasured(curve: Curve, swarm: SwarmStatus) -> bool:
 
 
 def _heldout_losses(curve: Curve, swarm: SwarmStatus) -> list[float]:
-    """A peer's copy of the curve may lack its end, and the final model may be an earlier checkpoint."""
-    sources: list[CurvePoint | SwarmStatus] = [*curve.kept_points, swarm]
+    """A peer's copy of the curve may lack its end, and the final model may be an earlier checkpoint. After a rollback,
+    the curve is one round ahead of the swarm (lineage.py)."""
+    last_round = math.inf if swarm.heldout_round is None or not curve.rollbacks else swarm.heldout_round
+    points = [point for point in curve.kept_points if (point.heldout_round or 0) <= last_round]
+    sources: list[CurvePoint | SwarmStatus] = [*points, swarm]
     by_round = {
         round: loss
         for source in sources

@@ -73,10 +73,9 @@ class Timeline:
         lineage = Lineage(state.rollbacks)
         points: list[CurvePoint] = []
         for branch, stored in groupby(state.points.values(), key=lambda point: lineage.branch_at(point.at_s)):
-            first_round = lineage.first_rounds[branch]
-            placed = _place_measurements([*stored], first_round=first_round)
-            points += _mark_discarded(placed, first_round=first_round, last_round=lineage.last_shared_round(branch))
-        return Curve(points=points, marks=marks, num_rollbacks=state.num_rollbacks)
+            placed = _place_measurements([*stored], first_round=lineage.first_rounds[branch])
+            points += _mark_discarded(placed, num_kept=lineage.num_kept_rounds(branch))
+        return Curve(points=_without_repeats(points), marks=marks, num_rollbacks=state.num_rollbacks)
 
     def add_point(self, swarm: SwarmStatus, *, now_s: float) -> None:
         """Add the swarm's numbers, if a peer trains and a loss is known, or if the held-out loss is new."""
@@ -211,15 +210,31 @@ def _with_heldout(point: CurvePoint, *, of: CurvePoint | None) -> CurvePoint:
     return point.model_copy(update={name: of and getattr(of, name) for name in _HELDOUT_FIELDS})
 
 
-def _mark_discarded(branch: Sequence[CurvePoint], *, first_round: int, last_round: float) -> list[CurvePoint]:
-    """`last_round` is trained again, so only its first point is kept, and only if the branch has begun before it."""
+def _mark_discarded(branch: Sequence[CurvePoint], *, num_kept: float) -> list[CurvePoint]:
+    """The first `num_kept` rounds are kept. The loss after the last of them is in a point of a later round, of which only
+    that measurement is kept."""
     marked = []
-    has_reached = first_round >= last_round
+    is_past = False
     for point in branch:
-        is_discarded = has_reached or max(point.round, point.heldout_round or 0) > last_round
-        has_reached = is_discarded or point.round == last_round
-        marked.append(point.model_copy(update={"is_discarded": True}) if is_discarded else point)
+        is_past = is_past or point.round >= num_kept or (point.heldout_round or 0) > num_kept
+        changes: dict[str, object] = {"is_discarded": True} if is_past else {}
+        if is_past and num_kept and point.heldout_round is not None and point.heldout_round <= num_kept:
+            changes = {"round": int(num_kept) - 1, "train_loss": None}
+        marked.append(point.model_copy(update=changes) if changes else point)
     return marked
+
+
+def _without_repeats(points: Sequence[CurvePoint]) -> list[CurvePoint]:
+    """After a rollback, the peers measure rounds again whose losses are kept. The first measurement counts."""
+    last_round = -1
+    unique = []
+    for point in points:
+        is_repeat = False
+        if not point.is_discarded and point.heldout_round is not None:
+            is_repeat = point.heldout_round <= last_round
+            last_round = max(last_round, point.heldout_round)
+        unique.append(_with_heldout(point, of=None) if is_repeat else point)
+    return unique
 
 
 def _stride(last_number: int) -> int:

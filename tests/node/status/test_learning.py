@@ -65,13 +65,13 @@ def test_no_discarded_loss_returns_after_a_rollback(rollbacks: dict[str, Shown],
     assert swarm.heldout_round == shown.target.round
     assert swarm.heldout_loss == pytest.approx(shown.target_loss)
     before = {(p.heldout_round, p.heldout_loss) for p in shown.trained.curve.points if p.heldout_round}
-    discarded = {(round, loss) for round, loss in before if round > shown.target.round}
+    discarded = {(round, loss) for round, loss in before if round > shown.target.round + 1}
     assert discarded
     for document in (shown.rolled_back, shown.continued, shown.trained_again):
         rows = [row.split(",") for row in encode_csv(document.curve).splitlines()[1:]]
         measured = [(int(row[-1]), float(row[-2])) for row in rows if row[-1]]
         assert not discarded & {*measured}
-        assert [round for round, _ in measured] == sorted(round for round, _ in measured)
+        assert [round for round, _ in measured] == sorted({round for round, _ in measured})
         assert [int(row[1]) for row in rows] == sorted(int(row[1]) for row in rows)
     assert all(samples.round <= shown.target.round for samples in shown.rolled_back.samples)
     assert [samples.round for samples in shown.restarted.samples] == [0]

@@ -120,16 +120,17 @@ def test_rollbacks_discard_later_rounds_can_be_undone_and_can_return_to_the_star
     train(timeline, range(9), from_s=0.0, loss=1.0)
     timeline.note_rollbacks(rolled_back(3, approved_at_s=4.0), now_s=10.0)
     train(timeline, range(3, 8), from_s=10.0, loss=2.0)
-    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (3, 2.0), (4, 2.0), (6, 2.0)]
+    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (4, 1.0), (6, 2.0)]
     assert [int(row.split(",")[1]) for row in encode_csv(timeline.curve()).splitlines()[1:]] == [
         *range(4),
+        3,  # the checkpoint's measurement
         *range(3, 8),
     ]
     timeline.note_rollbacks(rolled_back(6, approved_at_s=7.0, num_rollbacks=2), now_s=20.0)
     train(timeline, range(6, 7), from_s=20.0, loss=3.0)
-    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (4, 1.0), (6, 1.0), (6, 3.0)]
+    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (4, 1.0), (6, 1.0)]
     timeline.note_rollbacks(rolled_back(5, approved_at_s=13.0, num_rollbacks=3), now_s=30.0)
-    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (3, 2.0), (4, 2.0)]
+    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (4, 1.0), (6, 2.0)]
     restored = Timeline(None)
     restored.note_rollbacks(rolled_back(5, approved_at_s=13.0, num_rollbacks=3), now_s=40.0)
     restored.prepend(timeline.curve(), interval_s=1.0, now_s=40.0)
@@ -139,14 +140,33 @@ def test_rollbacks_discard_later_rounds_can_be_undone_and_can_return_to_the_star
     assert marks(timeline)[-1] == "the start rollback"
 
 
+@pytest.mark.parametrize("target", [0, 3])
+@pytest.mark.parametrize("lag", [0, 2])
+def test_a_checkpoint_keeps_its_own_measurement_and_no_round_has_two(target: int, lag: int) -> None:
+    timeline = Timeline(None)
+
+    def measure(rounds: range, *, from_s: float, loss: float) -> None:
+        for round in rounds:
+            swarm = replaced(SWARM, round=round + lag, train_loss=loss, heldout_round=round, heldout_loss=loss)
+            timeline.add_point(swarm, now_s=from_s + round)
+
+    measure(range(8), from_s=0.0, loss=1.0)
+    timeline.note_rollbacks(rolled_back(target, approved_at_s=7.0), now_s=10.0)
+    kept = [(round, 1.0) for round in range(target + 2)]
+    assert kept_losses(timeline) == kept
+    assert all(point.round <= target for point in timeline.curve().kept_points)
+    measure(range(target, 8), from_s=10.0, loss=2.0)
+    assert kept_losses(timeline) == [*kept, *((round, 2.0) for round in range(target + 2, 8))]
+
+
 def test_discarded_points_do_not_return_when_their_mark_is_forgotten() -> None:
     timeline = Timeline(None)
     train(timeline, range(6), from_s=0.0, loss=1.0)
     for number in range(1, MAX_ROLLBACKS + 3):
         control = rolled_back(3, approved_at_s=4.0, num_rollbacks=number)
         timeline.note_rollbacks(control, now_s=10.0 * number)
-        train(timeline, range(3, 6), from_s=10.0 * number, loss=1.0 + number)
-    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (3, 3.0 + MAX_ROLLBACKS), (4, 3.0 + MAX_ROLLBACKS)]
+        train(timeline, range(3, 7), from_s=10.0 * number, loss=1.0 + number)
+    assert kept_losses(timeline) == [(0, 1.0), (2, 1.0), (4, 1.0), (6, 3.0 + MAX_ROLLBACKS)]
 
 
 def test_a_killed_node_keeps_the_curve_that_it_has_shown(tmp_path: Path) -> None:
@@ -164,4 +184,4 @@ def test_a_rollback_in_a_file_of_format_27_discards_its_rounds(tmp_path: Path) -
     timeline.add_point(replaced(SWARM, round=3, heldout_round=0, heldout_loss=6.95), now_s=11.0)
     mark = {"at_s": 10.0, "kind": "rollback", "name": "round 3"}
     (old := tmp_path / "old.json").write_text(json.dumps(json.loads(path.read_text()) | {"rollbacks": [mark]}))
-    assert kept_losses(Timeline(old)) == [(0, 1.0), (2, 1.0)]
+    assert kept_losses(Timeline(old)) == [(0, 1.0), (2, 1.0), (4, 1.0)]
