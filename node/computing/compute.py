@@ -56,6 +56,11 @@ class Compute(ABC):
         """Whether steps may be running while the caller's function does. Never in simulations."""
         return False
 
+    @property
+    def has_work_beside_steps(self) -> bool:
+        """Whether a call of `run_beside_steps` has not ended."""
+        return False
+
     def between_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Run a part of a blocking function between two micro-batches, and wait for its result."""
         return function(*args, **kwargs)
@@ -172,6 +177,10 @@ class ThreadCompute(Compute):
     @property
     def is_beside_steps(self) -> bool:
         return getattr(self._thread, "is_beside_steps", False)
+
+    @property
+    def has_work_beside_steps(self) -> bool:
+        return bool(self._background_calls)
 
     def between_steps[**P, T](self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         if self.is_beside_steps:

@@ -39,6 +39,8 @@ from protocol.run.invitations import machine_of
 from protocol.run.records import ExchangeNote, LedgerState, TrainerRecord
 from protocol.run.sizes import exchange_plan
 
+_OVERTIME_POLL_S = 0.05
+
 
 class _Packing(NamedTuple):
     round: int
@@ -188,7 +190,8 @@ class RoundLoop:
             if self.timetable.follow_swarm():
                 self._run.facts.changes.notify()  # an update may be waiting for the end of its round
             blocking = [task for task in self._blocking(self.timetable.round).values() if not task.done()]
-            if not (left_s := self.timetable.until_packing_s(is_blocked=bool(blocking))):
+            left_s = self.timetable.until_packing_s(is_blocked=bool(blocking))
+            if not (left_s := left_s or self._overtime_s(is_blocked=bool(blocking))):
                 return
             if not self._takes_steps:
                 await asyncio.sleep(left_s)
@@ -200,6 +203,12 @@ class RoundLoop:
             change.cancel()
             if self._step.done() and not self._step.cancelled():
                 await self._finish_step(*self._step.result())
+
+    def _overtime_s(self, *, is_blocked: bool) -> float:
+        """If packing must wait anyway, as for a checkpoint, a GPU takes further steps. A CPU would slow down that work."""
+        must_wait = is_blocked or self._session.compute.has_work_beside_steps
+        may_train = self._takes_steps and not self.timetable.ends_early
+        return _OVERTIME_POLL_S if must_wait and may_train and self._state.can_stage() else 0.0
 
     async def _finish_step(self, stats: StepStats, seconds: float) -> None:
         self._step = None

@@ -82,7 +82,8 @@ class Timetable:
         return self._run.facts.total_rounds or sys.maxsize
 
     @property
-    def _ends_early(self) -> bool:
+    def ends_early(self) -> bool:
+        """Whether the run ends before the clock says so."""
         return self._run.is_end_agreed or self._run.has_finished_model
 
     @property
@@ -94,7 +95,7 @@ class Timetable:
 
     def until_packing_s(self, *, is_blocked: bool) -> float:
         """The time that is left for inner steps; 0 if packing is due. While an exchange `blocks` it, there is no lead."""
-        if (left_s := self._clock.left_s(self.round)) <= 0.0 or self._ends_early:
+        if (left_s := self._clock.left_s(self.round)) <= 0.0 or self.ends_early:
             return 0.0
         if is_blocked:
             return left_s
@@ -141,7 +142,7 @@ class Timetable:
         They are dropped if the run ends early or this peer has gone back. Those of the last round are then due at once.
         """
         left_s = max(self._clock.left_s(round), 0.0)
-        if left_s and (self._ends_early or self.round <= round):
+        if left_s and (self.ends_early or self.round <= round):
             return 0.0 if round + 1 == self._total_rounds else None
         return left_s
 

@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 from unittest import mock
 
 import pytest
@@ -23,10 +24,10 @@ ROUND_S = 20.0
 
 
 @contextlib.asynccontextmanager
-async def training(session: Session) -> AsyncIterator[ToyLearner]:
+async def training(session: Session, *, after_round: Any = None) -> AsyncIterator[ToyLearner]:
     """Run the round loop inside the block."""
     learner = ToyLearner(session.manifest, 0, compute=session.compute, step_s=1.0)
-    loop = RoundLoop(session, learner=learner, after_round=mock.AsyncMock())
+    loop = RoundLoop(session, learner=learner, after_round=after_round or mock.AsyncMock())
     async with session.node.running(), learner.running(None), loop.partners.averager, asyncio.TaskGroup() as tasks:
         running = tasks.create_task(loop.run())
         yield learner
@@ -72,3 +73,23 @@ async def test_the_replica_follows_a_change_of_the_pace(run: Run, tmp_path: Path
             assert learner.state.replica.pace == 1.0
             await eventually(lambda: session.progress.rounds_done == 2)
             assert learner.state.replica.pace == 0.5
+
+
+@pytest.mark.parametrize(("is_gpu", "min_steps", "max_steps"), [(True, 9, 10), (False, 0, 1)])
+@virtual
+async def test_a_gpu_trains_while_packing_waits_for_a_slow_checkpoint(
+    run: Run, tmp_path: Path, is_gpu: bool, min_steps: int, max_steps: int
+) -> None:
+    signed, _ = changed(run, sync__round_s=ROUND_S, sync__total_rounds=100)
+    is_saved = asyncio.Event()
+    async with neighbourhood(tmp_path, 1) as (node,):
+        session = session_of(signed, node, recording()[0])
+        async with training(session, after_round=lambda rounds: is_saved.wait()) as learner:
+            with mock.patch.object(learner.state, "can_stage", return_value=is_gpu):
+                await eventually(lambda: learner.lr_scales and session.run.clock.position > 2.0)
+                before = len(learner.lr_scales)
+                await asyncio.sleep(10.0)
+                assert min_steps <= len(learner.lr_scales) - before <= max_steps
+                assert session.progress.rounds_done == 1
+                is_saved.set()
+                await eventually(lambda: session.progress.rounds_done == 2)
