@@ -17,8 +17,8 @@ from llm_node.api.errors import SwarmError
 
 logger = logging.getLogger("llm_node")
 
-AWAIT_ARGUMENT = "--last-argument-on-stdin"
-"""At the end of a command line, this is replaced by the JSON string on standard input."""
+AWAIT_ARGUMENTS = "--more-arguments-on-stdin"
+"""At the end of a command line, this is replaced by the JSON list on standard input."""
 
 
 def command_line(*arguments: str) -> list[str]:

@@ -4,7 +4,9 @@ Notes that were added to an error follow it, each on its own line.
 Exit codes: 0 success, 1 error, 2 wrong options, 130 interrupted with Ctrl-C.
 """
 
+import atexit
 import contextlib
+import gc
 import io
 import json
 import logging
@@ -29,6 +31,7 @@ def main() -> None:
     os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
     # model/hardware/torch_builds.py says the same in one line, and with a command that suits llm-node.
     filterwarnings("ignore", r"CUDA initialization: The NVIDIA driver|Found GPU\d|\s.* with CUDA capability sm_")
+    atexit.register(gc.freeze)  # the last garbage collections would take a second, because torch has so many objects
     _prepare_streams()
     try:
         from llm_node.cli.app import app
@@ -47,7 +50,7 @@ def main() -> None:
     try:
         use_private_compile_cache()  # before torch is imported; bitsandbytes compiles too, even with --no-compile
         with flushing_denormals():
-            _await_last_argument()
+            _await_arguments()
             app()
     except LlmNodeError as error:
         warnings.lines.clear()  # the error alone is enough
@@ -60,15 +63,17 @@ def main() -> None:
         warnings.flush()
 
 
-def _await_last_argument() -> None:
-    """Let a bootstrap node load its code, which takes seconds, while `train` still prepares the run. It ends if none comes."""
-    from llm_node.api.command import AWAIT_ARGUMENT
+def _await_arguments() -> None:
+    """Let a bootstrap node load its code, which takes seconds, while `train` loads its own and prepares the run. It ends if
+    no arguments come."""
+    from llm_node.api.command import AWAIT_ARGUMENTS
 
-    if sys.argv[-1] == AWAIT_ARGUMENT:
+    if sys.argv[-1] == AWAIT_ARGUMENTS:
         import bootstrap.serve  # noqa: F401
         import llm_node.cli.running.terminal  # noqa: F401
 
-        sys.argv[-1] = json.loads(sys.stdin.read() or sys.exit())
+        gc.freeze()
+        sys.argv[-1:] = json.loads(sys.stdin.read() or sys.exit())
 
 
 def _prepare_streams() -> None:

@@ -13,8 +13,8 @@ from bootstrap.creation.new_run import planned_run
 from llm_node.doctor.finding import Finding, Level
 from model.architectures.presets import PRESETS
 from model.architectures.wrapped.trial import check_spec
-from model.hardware.devices import all_devices, all_gpus, gpu_model, has_own_memory, is_cpu, num_cores
-from model.hardware.memory import free_on, memory_for_training
+from model.hardware.devices import all_devices, all_gpus, free_on, gpu_model, has_own_memory, is_cpu, num_cores
+from model.hardware.memory import memory_for_training
 from model.hardware.torch_builds import compile_problem, may_be_slower_than_cpu, missing_gpu_problem
 from model.hardware.wsl import MEMORY_REMEDY, is_on_windows_drive, is_wsl
 from model.training.memory_estimate import MemoryEstimate

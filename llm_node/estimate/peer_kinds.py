@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from model.architectures.layers.precision import Precision
-from model.hardware.devices import TYPICAL_GPU, all_devices, num_cores
-from model.hardware.memory import free_on, memory_for_training
+from model.hardware.devices import TYPICAL_GPU, all_devices, free_on, num_cores
+from model.hardware.memory import memory_for_training
 from model.training.choose_precision import allow_triton
 from model.training.speed_trial import measure_speed
 from node.computing.device_choice import usable_device

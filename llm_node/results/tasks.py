@@ -13,8 +13,8 @@ import torch
 from llm_node.results.export import export_model
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel
-from model.hardware.devices import all_devices, is_cpu
-from model.hardware.memory import free_memory_bytes, free_on
+from model.hardware.devices import all_devices, free_on, is_cpu
+from model.hardware.memory import free_memory_bytes
 from node.computing.device_choice import InferenceDevice, usable_device
 from node.units import gibibytes
 from protocol.errors import UserError, is_out_of_memory, one_line

@@ -18,7 +18,7 @@ import unicodedata
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from itertools import takewhile
 from typing import Any, Self
 
@@ -188,9 +188,12 @@ class Tokenizer:
     @classmethod
     def of_run(cls, data: bytes, spec: TokenizerSpec) -> Self:
         """The tokenizer with the end tokens that a manifest names."""
-        return cls(
-            data, end_of_text=spec.end_of_text, end_of_turn=spec.end_of_turn, is_pretrained=spec.reads_end_of_text
-        )
+        return cls._cached(data, spec.end_of_text, spec.end_of_turn, spec.reads_end_of_text)
+
+    @classmethod
+    @lru_cache(maxsize=1)  # `train` needs it several times, and loading takes up to a second
+    def _cached(cls, data: bytes, end_of_text: str, end_of_turn: str, is_pretrained: bool) -> Self:
+        return cls(data, end_of_text=end_of_text, end_of_turn=end_of_turn, is_pretrained=is_pretrained)
 
     def _set_ends(self, end_of_text: str, end_of_turn: str) -> None:
         self.end_of_text = end_of_text

@@ -89,6 +89,13 @@ def total_bytes(device: Device) -> int:
     return int(torch.get_device_module(device).get_device_properties(device).total_memory)
 
 
+def free_on(device: torch.device | str, host_bytes: int) -> int:
+    """Free memory of the device if it has its own, else as much of `host_bytes` as it may use."""
+    if is_cpu(device):
+        return host_bytes
+    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else host_bytes))
+
+
 def free_gpu_bytes(device: Device) -> float:
     """How much more memory torch may allocate on a GPU, including what it has freed but keeps. A GPU that uses RAM
     may get less than this."""

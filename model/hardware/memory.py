@@ -1,19 +1,16 @@
-"""How much memory this process can use.
+"""How much RAM this process can use. This module loads no torch.
 
 This may be less than the machine has, because containers, services and `ulimit -v` limit a process.
 A process that exceeds the memory limit of its cgroup is killed.
 """
 
-import math
 import resource
 from collections.abc import Iterator
 from pathlib import Path
 
 import psutil
-import torch
 
 from model.hardware.cgroups import control_groups
-from model.hardware.devices import free_gpu_bytes, has_own_memory, is_cpu
 
 _GROUP_FILES = (
     ("memory.max", "memory.current", ""),
@@ -31,13 +28,6 @@ LOADED_LATER_BYTES = 205 << 20
 def memory_for_training() -> int:
     """The free memory without what the program itself still needs."""
     return max(0, free_memory_bytes() - LOADED_LATER_BYTES)
-
-
-def free_on(device: torch.device | str, host_bytes: int) -> int:
-    """Free memory of the device if it has its own, else as much of `host_bytes` as it may use."""
-    if is_cpu(device):
-        return host_bytes
-    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else host_bytes))
 
 
 def free_memory_bytes(filesystem: Path = Path("/")) -> int:

@@ -14,8 +14,7 @@ from model.architectures.activation_memory import TILE_TOKENS
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.streaming import gpu_bytes
-from model.hardware.devices import has_own_memory, is_cpu
-from model.hardware.memory import free_on
+from model.hardware.devices import free_on, has_own_memory, is_cpu
 from model.training.initial_model import model_shapes
 from model.training.memory_formulas import (
     MemoryFormulas,

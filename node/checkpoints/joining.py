@@ -61,11 +61,22 @@ def ended_run_error(control: Control) -> UserError:
 
 
 class Joining:
-    """Loads the weights from which a peer starts into its learner."""
+    """Loads the weights from which a peer starts into its learner.
+
+    Args:
+        is_organisers_own: whether the bootstrap node is on this machine. In a new run, its first answer is then enough.
+    """
 
     def __init__(
-        self, snapshots: Snapshots, checkpoints: Checkpoints, *, announcement: Announcement, events: EventLog
+        self,
+        snapshots: Snapshots,
+        checkpoints: Checkpoints,
+        *,
+        announcement: Announcement,
+        events: EventLog,
+        is_organisers_own: bool = False,
     ) -> None:
+        self._is_organisers_own = is_organisers_own
         self._snapshots = snapshots
         self._checkpoints = checkpoints
         self._run = snapshots.offers.run
@@ -96,7 +107,8 @@ class Joining:
         return start if saved is None else replace(start, data=saved.meta.get("data"))
 
     async def _load_weights(self, saved: LoadedCheckpoint | None) -> Start:
-        swarm_round = await self._find_swarm()
+        is_first = self._is_organisers_own and saved is None and self._run.facts.control.approved is None
+        swarm_round = await self._find_swarm(num_polls=1 if is_first else NUM_POLLS)
         if await self._wait_for_hand_over():
             swarm_round = self._offers.swarm_round
         if swarm_round is None and saved is None and self._run.facts.has_ended:
@@ -165,9 +177,9 @@ class Joining:
     async def _adopt(self, found: Downloaded) -> None:
         await self._snapshots.adopt(found, round=self._offers.swarm_round or found.ref.round)
 
-    async def _find_swarm(self) -> int | None:
+    async def _find_swarm(self, *, num_polls: int) -> int | None:
         """The round of the live trainers; None if several polls of the directory find none."""
-        for poll in range(NUM_POLLS):
+        for poll in range(num_polls):
             if poll:
                 await asyncio.sleep(URGENT_POLL_S)
             await self._run.directory.refresh()

@@ -27,12 +27,13 @@ from model.architectures.transformer import Transformer
 from model.hardware.devices import (
     all_devices,
     best_device,
+    free_on,
     has_fused_attention,
     is_cpu,
     limit_gpu_memory,
     select_device,
 )
-from model.hardware.memory import free_memory_bytes, free_on
+from model.hardware.memory import free_memory_bytes
 from model.hardware.torch_builds import gpu_remedy, may_be_slower_than_cpu, missing_gpu_problem
 from model.training.choose_precision import check_optional_kernels, inference_precision, likely_precision
 from model.training.memory_estimate import MemoryEstimate

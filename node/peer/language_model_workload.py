@@ -40,7 +40,7 @@ class LanguageModelWorkload(Workload):
         lifecycle: Lifecycle,
         estimate_type: type[MemoryEstimate] = MemoryEstimate,
     ) -> None:
-        super().__init__(session)
+        super().__init__(session, is_organisers_own=options.is_organisers_own)
         self._options = options
         self._lifecycle = lifecycle
         self._memory = MemoryBudget(session.manifest, options, session.compute, estimate_type)

@@ -19,8 +19,9 @@ from protocol.errors import OutOfMemoryError
 class Workload:
     """The decisions of a kind of run. A peer with weights needs `new_learner`."""
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, *, is_organisers_own: bool = False) -> None:
         self._session = session
+        self._is_organisers_own = is_organisers_own
 
     async def pause(self) -> Pause | None:
         """Why no learner can be made now; None if one can. Called only while there is none."""
@@ -44,7 +45,14 @@ class Workload:
     async def load_weights(self, snapshots: Snapshots, checkpoints: Checkpoints) -> Start:
         """Give the new learner the weights from which it starts. Raises like `Joining.start`."""
         session = self._session
-        return await Joining(snapshots, checkpoints, announcement=session.announcement, events=session.events).start()
+        joining = Joining(
+            snapshots,
+            checkpoints,
+            announcement=session.announcement,
+            events=session.events,
+            is_organisers_own=self._is_organisers_own,
+        )
+        return await joining.start()
 
     def tasks(self, learner: Learner) -> Iterator[HeartbeatCallback]:
         """What to do after each heartbeat while `learner` trains."""

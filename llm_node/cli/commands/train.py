@@ -213,6 +213,9 @@ def train(
     if output and tensorboard and Path(os.path.realpath(tensorboard)).is_relative_to(os.path.realpath(output)):
         # With the curves in it, the folder would be refused when the same command continues the run.
         raise UserError("the folder of --output is only for the model; name a folder outside it with --tensorboard")
+    from llm_node.cli.whole_run.child_nodes import waiting_bootstrap_node
+
+    waiting = context.with_resource(waiting_bootstrap_node())  # before the slow imports
     from bootstrap.creation.run_length import RunLength, parse_tokens
     from bootstrap.creation.run_request import RunRequest
     from bootstrap.saved_run import earlier_name
@@ -268,7 +271,16 @@ def train(
         precision=precision,
         compiles=compile,
     )
-    run_training(place, request, hosting=hosting, peer=peer, output=output, if_changed=if_changed, is_verbose=verbose)
+    run_training(
+        place,
+        request,
+        hosting=hosting,
+        peer=peer,
+        output=output,
+        if_changed=if_changed,
+        is_verbose=verbose,
+        waiting=waiting,
+    )
 
 
 def _short_name(source: str) -> str:

@@ -17,13 +17,15 @@ from typing import NoReturn
 
 import psutil
 
-from llm_node.api.command import AWAIT_ARGUMENT, command_line
+from llm_node.api.command import AWAIT_ARGUMENTS, command_line
+from model.hardware.memory import free_memory_bytes
 from node.events import NodeEvent
 from protocol.errors import UserError
 from protocol.libp2p import launch
 
 STOP_S = 10.0
 """A child that has not ended this long after SIGTERM is killed."""
+_EARLY_START_BYTES = 2 << 30
 
 
 class ChildNode:
@@ -33,7 +35,7 @@ class ChildNode:
         arguments: the command and its options, without `--events`.
         link: the value of `--peer`. It is a password, and other users can read command lines.
         listener: is called with each event, on another thread.
-        awaits_argument: the child only loads its code, until it gets `send_last_argument`.
+        awaits_arguments: the child only loads its code, until `send_arguments` gives it the others.
     """
 
     def __init__(
@@ -42,35 +44,36 @@ class ChildNode:
         *,
         link: str = "",
         listener: Callable[[NodeEvent], None] = lambda event: None,
-        awaits_argument: bool = False,
+        awaits_arguments: bool = False,
     ) -> None:
         self._command = arguments[0]
-        self._listener = listener
+        self.listener = listener
         self._latest: dict[str, NodeEvent] = {}
         self._error = "no error message"
         self._has_ended = False
         self._changed = threading.Condition()
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("LLM_NODE_")}
-        command = command_line(*arguments, "--events", *[AWAIT_ARGUMENT] * awaits_argument)
+        command = command_line(*arguments, "--events", *[AWAIT_ARGUMENTS] * awaits_arguments)
         self._process = subprocess.Popen(
             [sys.executable, "-I", "-S", launch.__file__, str(os.getpid()), *command],
-            stdin=subprocess.PIPE if awaits_argument else subprocess.DEVNULL,
+            stdin=subprocess.PIPE if awaits_arguments else subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             errors="replace",
             env=inherited | {"LLM_NODE_PEER": link},
             process_group=0,  # not a session: Linux shares the CPU by sessions, so our own peer could fall behind
         )
+        self.pid = self._process.pid
         threading.Thread(target=self._read, daemon=True).start()
 
-    def send_last_argument(self, argument: str) -> None:
-        """Let a child that `awaits_argument` run its command."""
+    def send_arguments(self, arguments: Sequence[str]) -> None:
+        """Let a child that `awaits_arguments` run its command."""
         assert self._process.stdin
         with (
             contextlib.suppress(OSError, ValueError),
             self._process.stdin as pipe,
         ):  # `wait_for` reports a child that has ended
-            pipe.write(json.dumps(argument))
+            pipe.write(json.dumps(arguments))
 
     def wait_for(self, name: str) -> NodeEvent:
         """The latest event with this name, as soon as there is one.
@@ -111,19 +114,28 @@ class ChildNode:
         except ValueError:  # it is from standard error
             self._error = line.removeprefix("llm-node: ") or self._error
             return
-        self._listener(event)
+        self.listener(event)
         with self._changed:
             self._latest[event.name] = event
             self._changed.notify_all()
 
 
 @contextlib.contextmanager
-def ending_all_children() -> Iterator[None]:
-    """At the end of the block, also after a signal, end every child that this process has started in it."""
+def waiting_bootstrap_node() -> Iterator[ChildNode | None]:
+    """A bootstrap node that loads its code beside this process. With little memory, there is none, so that `train` can
+    still refuse the run with a remedy."""
+    with ending_all_children():
+        has_room = free_memory_bytes() >= _EARLY_START_BYTES
+        yield ChildNode(["bootstrap"], awaits_arguments=True) if has_room else None
+
+
+@contextlib.contextmanager
+def ending_all_children(*, including: ChildNode | None = None) -> Iterator[None]:
+    """At the end of the block, also after a signal, end every child that this process has started in it, and an older one."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) == signal.SIG_DFL:  # under `nohup`, SIGHUP stays ignored
             signal.signal(number, _interrupt)
-    earlier = psutil.Process().children()
+    earlier = [child for child in psutil.Process().children() if not (including and child.pid == including.pid)]
     try:
         yield
     finally:

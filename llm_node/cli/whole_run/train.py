@@ -7,6 +7,7 @@ status page do not hold up training. run_result.py describes the written model. 
 """
 
 import contextlib
+import gc
 import shlex
 import signal
 import sys
@@ -104,8 +105,7 @@ class LocalRun:
     The methods raise the same UserErrors as `init`, `bootstrap`, `join` and `export`.
 
     Args:
-        peer: if given, a new run is refused unless this peer has enough memory for it. The bootstrap node then loads its
-            code while the run is prepared, so create the object inside `ending_all_children`.
+        peer: if given, a new run is refused unless this peer has enough memory for it.
         is_verbose: also print the routine lines and events.
     """
 
@@ -120,7 +120,6 @@ class LocalRun:
         is_verbose: bool = False,
     ) -> None:
         self._peer = peer
-        self._node: ChildNode | None = None
         self._home = home
         self._hosting = hosting
         self._console = Console(file=safe_stream(sys.stdout))
@@ -149,30 +148,33 @@ class LocalRun:
     def _on_drafts(self, drafts: Drafts) -> None:
         if self._peer is not None:
             check_memory(drafts, options=replace(self._peer, is_organisers_own=True))
-            # It starts only now, because it takes memory.
-            self._node = self._node or self._waiting_node(device=self._peer.device)
 
     def say(self, *lines: str) -> None:
         """See `Report.say`."""
         self._report.say(*lines)
 
-    def publish(self, *, device: str) -> NodeEvent:
-        """Start the bootstrap node, and return its event `serving`. Call this inside `ending_all_children`."""
-        release_freed_memory()
+    def publish(self, *, device: str, waiting: ChildNode | None = None) -> NodeEvent:
+        """Start the bootstrap node, and return its event `serving`. Call this inside `ending_all_children`.
+
+        Args:
+            waiting: see `waiting_bootstrap_node`.
+        """
         self.say(Routine("Starting the bootstrap node"))
-        node = self._node or self._waiting_node(device=device)
-        node.send_last_argument(str(self._folder / RunFile.MANIFEST))
+        node = waiting or ChildNode(["bootstrap"], awaits_arguments=True)
+        node.listener = self._on_event
+        node.send_arguments(self._bootstrap_arguments(device=device))
+        release_freed_memory()
+        gc.freeze()  # later collections need not scan the libraries
         published = node.wait_for("serving")
         node.on_failure(self._warn_of_failed_node)
         return published
 
-    def _waiting_node(self, *, device: str) -> ChildNode:
-        """A bootstrap node that waits for the path of its manifest."""
+    def _bootstrap_arguments(self, *, device: str) -> list[str]:
         hosting = self._hosting
         if usable_device(device) == "cpu":  # otherwise the node would repeat our timing and our warning
             device = "cpu"
-        arguments = [
-            "bootstrap",
+        return [
+            str(self._folder / RunFile.MANIFEST),
             f"--home={self._home.root}",
             f"--http={hosting.http}",
             f"--device={device}",
@@ -185,7 +187,6 @@ class LocalRun:
             *([f"--tensorboard={hosting.tensorboard}"] if hosting.tensorboard else []),
             *["--share-secrets"] * hosting.share_secrets,
         ]
-        return ChildNode(arguments, listener=self._on_event, awaits_argument=True)
 
     def _on_event(self, event: NodeEvent) -> None:
         if event.name in _BOOTSTRAP_EVENTS and (self._report.is_verbose or not is_routine(event)):
@@ -295,12 +296,14 @@ def run_training(
     output: Path | None,
     if_changed: IfChanged,
     is_verbose: bool = False,
+    waiting: ChildNode | None = None,
 ) -> None:
-    """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run."""
+    """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run. See `publish` for
+    `waiting`."""
     usable_device(peer.device)
     requested = output or Path(f"{request.name}-model")
     folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
-    with ending_all_children():
+    with ending_all_children(including=waiting):
         run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer, is_verbose=is_verbose)
         run.say(*run.data_lines, "")
         had_ended = has_ended(home, run.manifest)
@@ -310,7 +313,7 @@ def run_training(
         check_room(folder, 4 * run.manifest.num_parameters, home=home.root, home_bytes=home_bytes)
         summary = None
         if not had_ended:
-            published = run.publish(device=peer.device)
+            published = run.publish(device=peer.device, waiting=waiting)
             run.say(
                 "This private invitation link lets friends join:",
                 f"  {join_template(run.manifest).format(link=published.fields['link'])}",

@@ -179,7 +179,7 @@ def run_command(*, prepare: Callable[[], None]) -> None:
     from llm_node.cli import main as command_line
 
     try:
-        with mock.patch.object(command_line, "_await_last_argument", side_effect=prepare):
+        with mock.patch.object(command_line, "_await_arguments", side_effect=prepare):
             llm_node()
     except SystemExit as end:
         if end.code:

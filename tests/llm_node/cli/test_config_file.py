@@ -1,5 +1,6 @@
 """`llm-node train --config` gives the run of the same command line, and a stranger's file can do no harm."""
 
+import contextlib
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
@@ -36,6 +37,7 @@ def train(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Train:
     monkeypatch.chdir(tmp_path / "work")
     monkeypatch.setenv("LLM_NODE_HOME", str(tmp_path / "home"))
     monkeypatch.setattr("llm_node.cli.whole_run.train.run_training", training := Mock())
+    monkeypatch.setattr("llm_node.cli.whole_run.child_nodes.waiting_bootstrap_node", contextlib.nullcontext)
 
     def call(*arguments: str, config: str | None = None, encoding: str = "utf-8") -> Any:
         if config is not None:

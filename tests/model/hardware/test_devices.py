@@ -5,8 +5,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from model.hardware.devices import all_devices, has_bf16, num_cores, select_device
-from model.hardware.memory import free_on
+from model.hardware.devices import all_devices, free_on, has_bf16, num_cores, select_device
 from node.computing.compute import release_freed_memory
 from tests.model.hardware.fake_files import write
 from tests.model.hardware.fake_gpus import GIB, FakeGpu, plug_in

@@ -76,7 +76,7 @@ class SyncScene:
             new = ended_with(new, Approved(parts=[ref], loss=None), num_rounds=ref.round, num_units=0)
         assert self.session.node.facts.update(pack_control(new, ORGANISER))
 
-    async def start(self) -> int | None:
+    async def start(self, *, is_organisers_own: bool = False) -> int | None:
         """Start the tested peer."""
         checkpoints = Checkpoints(
             self.folder / "checkpoints",
@@ -84,7 +84,13 @@ class SyncScene:
             compute=self.session.compute,
             events=self.events,
         )
-        joining = Joining(self.snapshots, checkpoints, announcement=self.session.announcement, events=self.events)
+        joining = Joining(
+            self.snapshots,
+            checkpoints,
+            announcement=self.session.announcement,
+            events=self.events,
+            is_organisers_own=is_organisers_own,
+        )
         return (await joining.start()).resumed_round
 
     def weights(self, factor: float) -> bytes:

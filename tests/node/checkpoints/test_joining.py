@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from model.formats.checkpoint import save_checkpoint
+from node.checkpoints.joining import NUM_POLLS
 from node.learners.full_model_learner import FullModelLearner
 from protocol.blobs.store import LEAF_BYTES, LeafList
 from protocol.errors import TransportError, UserError
@@ -141,6 +142,18 @@ async def test_in_the_first_round_a_new_peer_starts_from_the_initial_weights(
         await scene.start()
         assert torch.equal(learner.state.replica.base, before)
         assert learner.state.round == 1
+
+
+@pytest.mark.parametrize(("is_organisers_own", "num_reads"), [(False, NUM_POLLS), (True, 1)])
+@virtual
+async def test_the_organisers_peer_begins_a_new_run_without_waiting_for_others(
+    run: Run, learner: FullModelLearner, tmp_path: Path, is_organisers_own: bool, num_reads: int
+) -> None:
+    async with among(run, learner, tmp_path, 2) as scene:
+        directory = scene.session.run.directory
+        with patch.object(directory, "refresh", wraps=directory.refresh) as refresh:
+            await scene.start(is_organisers_own=is_organisers_own)
+    assert refresh.call_count == num_reads
 
 
 @pytest.mark.parametrize("round", [5, 6])

@@ -4,10 +4,9 @@ import contextlib
 import logging
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from queue import Queue
-from typing import Any
 from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
@@ -17,7 +16,7 @@ from bootstrap.controls import Controls
 from bootstrap.creation.new_run import make_run, planned_run
 from bootstrap.restarting import run_opening
 from llm_node.cli.commands.controls import controls_of
-from llm_node.cli.whole_run import memory_advice, train
+from llm_node.cli.whole_run import child_nodes, memory_advice, train
 from llm_node.cli.whole_run.child_nodes import ChildNode, ending_all_children
 from llm_node.results.export import export_model
 from llm_node.results.export_folder import write_folder
@@ -50,7 +49,7 @@ PUBLISH = train.LocalRun.publish
 def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[AsyncMock]:
     """Yields the mock for `join`."""
 
-    def publish(run: train.LocalRun, *, device: str) -> Mock:
+    def publish(run: train.LocalRun, **_options: object) -> Mock:
         home = Home.at(tmp_path / "home")
         identity = Identity.load_or_create(home.identity)
         controls = Controls(home, run.manifest, identity)
@@ -68,7 +67,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
 
     monkeypatch.setattr("llm_node.cli.running.terminal.join", join)
     monkeypatch.setattr(train, "prepare_run", prepare)
-    monkeypatch.setattr(train, "ending_all_children", contextlib.nullcontext)
+    monkeypatch.setattr(train, "ending_all_children", lambda including: contextlib.nullcontext())
     monkeypatch.setattr(train.LocalRun, "publish", publish)
     monkeypatch.setattr(train.LocalRun, "export", Mock(return_value=[]))
     handlers = {number: signal.signal(number, signal.default_int_handler) for number in SIGNALS}
@@ -77,7 +76,7 @@ def mocked_nodes(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Iterator[As
         signal.signal(number, handler)
 
 
-def train_in(folder: Path, device: str = "cpu") -> None:
+def train_in(folder: Path, device: str = "cpu", waiting: ChildNode | None = None) -> None:
     hosting = train.Hosting(listen=[], http="")
     home = Home.at(folder / "home")
     (data := folder / "data").mkdir(exist_ok=True)
@@ -88,6 +87,7 @@ def train_in(folder: Path, device: str = "cpu") -> None:
         peer=PeerOptions(device=device),
         output=folder / "model",
         if_changed="stop",
+        waiting=waiting,
     )
 
 
@@ -158,7 +158,7 @@ def test_the_bootstrap_node_stays_after_the_export_while_peers_finish(
 ) -> None:
     def export(*_: object, **__: object) -> list[str]:
         events = EventLog()
-        events.listen(child.call_args.kwargs["listener"])
+        events.listen(child.return_value.listener)
         events.detail("swarm", has_trainers=True)
         events.detail("swarm", has_trainers=has_trainers)
         return ["Try it"]
@@ -202,9 +202,9 @@ def test_a_disk_without_room_for_the_model_and_the_checkpoints_is_refused_before
 @pytest.mark.slow
 def test_the_failure_of_a_child_is_reported(tmp_path: Path) -> None:
     errors: Queue[str] = Queue()
-    child = ChildNode(["bootstrap", "--listen=/ip4/127.0.0.1/tcp/0", f"--home={tmp_path}"], awaits_argument=True)
+    child = ChildNode(["bootstrap", "--listen=/ip4/127.0.0.1/tcp/0", f"--home={tmp_path}"], awaits_arguments=True)
     child.on_failure(errors.put)
-    child.send_last_argument(str(tmp_path / "missing.toml"))
+    child.send_arguments([str(tmp_path / "missing.toml")])
     assert "missing.toml" in errors.get(timeout=60)
 
 
@@ -219,35 +219,37 @@ def test_a_run_that_goes_on_after_its_end_keeps_its_finished_export(tmp_path: Pa
     assert mocked_nodes.call_count == 1
 
 
-def test_the_bootstrap_node_starts_while_the_run_is_prepared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    mocked: Any = vars(train)["prepare_run"]
+@pytest.mark.parametrize(("free_bytes", "starts"), [(4 << 30, True), (1 << 30, False)])
+def test_the_bootstrap_node_starts_before_the_run_is_prepared_unless_memory_is_short(
+    monkeypatch: pytest.MonkeyPatch, free_bytes: int, starts: bool
+) -> None:
+    monkeypatch.setattr(child_nodes, "free_memory_bytes", lambda: free_bytes)
+    monkeypatch.setattr(child_nodes, "ChildNode", child := Mock())
+    with child_nodes.waiting_bootstrap_node() as waiting:
+        assert waiting is (child.return_value if starts else None)
 
-    def prepare(run_request: object, home: Home, on_drafts: Callable[[object], None], **_device: str) -> object:
-        on_drafts(lambda _: planned_run("1m"))
-        assert child.called
-        assert not child.return_value.send_last_argument.called
-        return mocked(run_request, home, on_drafts)
 
-    monkeypatch.setattr(train, "prepare_run", prepare)
-    monkeypatch.setattr(train, "ChildNode", child := Mock())
+def test_the_waiting_bootstrap_node_gets_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
-    child.return_value.wait_for.side_effect = KeyboardInterrupt
+    monkeypatch.setattr(train, "ChildNode", another := Mock())
+    waiting = Mock(wait_for=Mock(side_effect=KeyboardInterrupt))
     with pytest.raises(KeyboardInterrupt):
-        train_in(tmp_path)
-    assert child.call_count == 1
-    assert Path(*child.return_value.send_last_argument.call_args.args).is_file()
+        train_in(tmp_path, waiting=waiting)
+    assert not another.called
+    assert Path(waiting.send_arguments.call_args.args[0][0]).is_file()
 
 
 def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(train.LocalRun, "publish", PUBLISH)
-    monkeypatch.setattr(train, "ChildNode", child := Mock(side_effect=KeyboardInterrupt))
+    monkeypatch.setattr(train, "ChildNode", Mock(return_value=(child := Mock())))
+    child.wait_for.side_effect = KeyboardInterrupt
     with pytest.raises(KeyboardInterrupt):
         train_in(tmp_path, device="auto")
-    assert "--device=cpu" in child.call_args.args[0]
+    assert "--device=cpu" in child.send_arguments.call_args.args[0]
     events = EventLog()
-    events.listen(child.call_args.kwargs["listener"])
+    events.listen(child.listener)
     LogToEvents(events).emit(
         logging.LogRecord(device_choice.logger.name, logging.WARNING, "", 0, "the CPU computes", (), None)
     )
@@ -257,9 +259,9 @@ def test_the_bootstrap_node_gets_the_device_and_its_warnings_are_shown(
 def test_a_child_that_ignores_the_request_to_end_is_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     earlier, obedient, stuck = children = [Mock(), Mock(), Mock()]
     with monkeypatch.context() as patch:
-        patch.setattr("psutil.Process.children", Mock(side_effect=[[earlier], children]))
+        patch.setattr("psutil.Process.children", Mock(side_effect=[[earlier, obedient], children]))
         patch.setattr("psutil.wait_procs", Mock(return_value=([obedient], [stuck])))
-        with ending_all_children():
+        with ending_all_children(including=Mock(pid=obedient.pid)):
             pass
     signals = [(child.terminate.called, child.kill.called) for child in children]
     assert signals == [(False, False), (True, False), (True, True)]
