@@ -120,7 +120,7 @@ class Joining:
             # Early in a run the weights change quickly, so a checkpoint that has missed half of it is old, too.
             is_recent &= others_round <= max(2 * saved.meta["round"], self._plan.num_slices)
             start = await self._resume(saved, is_recent=is_recent)
-        elif not await self._wait_for_snapshot() and swarm_round:
+        elif not await self._wait_for_snapshot(is_first=is_first and swarm_round is None) and swarm_round:
             self._state.round = swarm_round
             if self._run.facts.ledger.num_steps:  # otherwise the first average would undo half of these steps
                 self._state.replica.fall_behind(math.inf, planned_period_s=self._plan.planned_period_s)
@@ -201,13 +201,14 @@ class Joining:
             await changes.until(lambda: self._run.facts.control.number >= number, timeout_s=SPREAD_S)
         return is_awaited
 
-    async def _wait_for_snapshot(self, *, against: Candidate | None = None) -> bool:
+    async def _wait_for_snapshot(self, *, against: Candidate | None = None, is_first: bool = False) -> bool:
         """Adopt a snapshot. Returns False without one if the run has only just begun, because the weights of the other peers
         are then still close to the initial ones. The same holds for the run's first trusted peer, because only public peers
         could offer it a snapshot.
 
         Args:
             against: this peer's checkpoint. The wait ends if it wins, or if no trusted peer trains any more.
+            is_first: whether no other peer can have trained, so that one poll is enough.
         """
         snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
         patience_s = max(MIN_JOINING_S, sync.snapshot_interval_s + self._run.facts.times.newest_s)
@@ -231,7 +232,7 @@ class Joining:
                 is_first_trusted &= not self._run.trusted_replicas
                 is_early = self._run.facts.ledger.used_fraction < EARLY_FRACTION
                 may_begin = is_first_trusted or (has_just_begun and is_early)
-                if may_begin and not is_approved and num_polls >= NUM_POLLS:
+                if may_begin and not is_approved and (is_first or num_polls >= NUM_POLLS):
                     return False
                 if asyncio.get_running_loop().time() >= self._waiting_since_s + patience_s:
                     raise TransportError(self._why_no_snapshot())

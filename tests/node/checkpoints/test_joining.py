@@ -144,7 +144,7 @@ async def test_in_the_first_round_a_new_peer_starts_from_the_initial_weights(
         assert learner.state.round == 1
 
 
-@pytest.mark.parametrize(("is_organisers_own", "num_reads"), [(False, NUM_POLLS), (True, 1)])
+@pytest.mark.parametrize(("is_organisers_own", "num_reads"), [(False, 2 * NUM_POLLS), (True, 2)])
 @virtual
 async def test_the_organisers_peer_begins_a_new_run_without_waiting_for_others(
     run: Run, learner: FullModelLearner, tmp_path: Path, is_organisers_own: bool, num_reads: int
