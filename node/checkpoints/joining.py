@@ -64,7 +64,8 @@ class Joining:
     """Loads the weights from which a peer starts into its learner.
 
     Args:
-        is_organisers_own: whether the bootstrap node is on this machine. In a new run, its first answer is then enough.
+        is_organisers_own: whether the bootstrap node is on this machine. Until the run has saved training, its first answer
+            is then enough.
     """
 
     def __init__(
@@ -107,7 +108,8 @@ class Joining:
         return start if saved is None else replace(start, data=saved.meta.get("data"))
 
     async def _load_weights(self, saved: LoadedCheckpoint | None) -> Start:
-        is_first = self._is_organisers_own and saved is None and self._run.facts.control.approved is None
+        control = self._run.facts.control
+        is_first = self._is_organisers_own and saved is None and control.approved is None and not control.num_rollbacks
         swarm_round = await self._find_swarm(num_polls=1 if is_first else NUM_POLLS)
         if await self._wait_for_hand_over():
             swarm_round = self._offers.swarm_round
@@ -208,7 +210,7 @@ class Joining:
 
         Args:
             against: this peer's checkpoint. The wait ends if it wins, or if no trusted peer trains any more.
-            is_first: whether no other peer can have trained, so that one poll is enough.
+            is_first: whether this is the organiser's peer in a run without saved training. One poll is then enough.
         """
         snapshots, offers, sync = self._snapshots, self._offers, self._run.manifest.sync
         patience_s = max(MIN_JOINING_S, sync.snapshot_interval_s + self._run.facts.times.newest_s)

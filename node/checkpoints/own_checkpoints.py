@@ -22,7 +22,7 @@ from torch import Tensor
 from model.formats.checkpoint import LoadedCheckpoint, load_newest, save_checkpoint
 from model.hardware.devices import has_own_memory
 from model.hardware.memory import free_memory_bytes
-from node.computing.compute import Compute
+from node.computing.compute import Compute, release_freed_memory
 from node.computing.staging import StagedCopy, release_pinned_memory
 from node.data.disk_estimate import SMALL_MODEL_WEIGHTS
 from node.events import EventLog
@@ -183,7 +183,6 @@ class Checkpoints:
                 taken = self._compute.between_steps(take, self._compute.is_beside_steps)
                 if taken.staged is not None:
                     save(taken.tensors | taken.staged.take(), taken.meta)
-                    self._compute.between_steps(release_pinned_memory)
             self._num_saved_changes = taken.num_changes
             self._saved_in_full = taken.version if is_full else None
             self.saved_ledger = ledger
@@ -191,6 +190,7 @@ class Checkpoints:
 
         self._next_at_s = self._overdue_at_s = float("inf")  # no second save begins meanwhile
         pause_s, overdue_in_s = 0.0, MAX_LOST_TRAINING_S
+        seconds = None
         try:
             seconds, num_bytes = await run(write)
             pause_s = self._num_parts * max(seconds / SAVING_FRACTION, num_bytes / BYTES_PER_S)
@@ -198,10 +198,13 @@ class Checkpoints:
             self.report_failure(str(error))
             if is_full:
                 self._weights_only_until_s, overdue_in_s = loop.time() + MAX_LOST_TRAINING_S, 0.0
-            return False
         finally:
             self._next_at_s = loop.time() + min(pause_s, MAX_LOST_TRAINING_S)
             self._overdue_at_s = loop.time() + overdue_in_s
+        if may_overlap:  # after an error, the copies are garbage that its traceback keeps alive
+            await self._compute.run(release_freed_memory if seconds is None else release_pinned_memory)
+        if seconds is None:
+            return False
         if is_full:
             # The next full save is tried within a day, because the disk may only have been busy.
             self._weights_only_until_s = loop.time() + min(pause_s, DAY_S)

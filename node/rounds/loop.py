@@ -235,7 +235,8 @@ class RoundLoop:
         """Take the first half of a slice's outer step (`before_exchange`), and pack the result. This begins the next round.
 
         On a GPU, this returns as soon as a copy of the slice is queued, and the steps go on while that is packed.
-        Returns None if this peer has missed the round, and an exchange must end before it can pack for a later one.
+        Returns None if work beside the steps must end first. So it does if this peer has missed the round, and an exchange
+        must end before it can pack for a later one.
         """
         session = self._session
         state = self._state
@@ -248,6 +249,8 @@ class RoundLoop:
         state.replica.pace = self._run.facts.times.pace(self.timetable.round)
         started_s = loop.time()
         async with session.compute.between_micro_batches():
+            if self._overtime_s(is_blocked=False):  # a checkpoint has begun during the last micro-batch
+                return None
             round = self.timetable.round_to_pack()
             if not all(task.done() for task in self._blocking(round).values()):
                 self.timetable.skip_to(round)

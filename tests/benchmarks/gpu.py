@@ -8,7 +8,7 @@ weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our defa
     over_rival              our speed, divided by that of the faster rival
     chat                    tokens/s of one answer of 1.7B with adapters, and the same in transformers (gpu_runs/chat.py)
     of_matmul_rate          pretraining: the model's operations per second, divided by the rate of one large bf16 matmul
-    300m_with_friend        a minute with exchanges, checkpoints and evaluations, which `events` counts (gpu_runs/friend.py).
+    300m_with_friend        exchanges (gpu_runs/friend.py), checkpoints and evaluations, which `events` counts. If all occur,
                             `of_bare_step` is the speed divided by `bare_tokens_per_s`, that of steps with nothing between them
     1.7b_whole_run          300 conversations, three epochs: `total_s` from Enter to the export. `of_rival_time` compares that
     8b_4_bits_whole_run     the same for 8B in 4 bits, with `before_first_step_s` and `after_last_s` (gpu_runs/whole_run.py)
@@ -74,7 +74,7 @@ FINE_TUNES = {
 CHAT_SHAPE = "1.7b"
 CHAT_TOOLS = "ours", "transformers", "transformers_compiled"
 PRETRAININGS = "100m", "300m", "1b"
-WITH_FRIEND, WITH_FRIEND_S = "300m_with_friend", 60.0
+WITH_FRIEND, WITH_FRIEND_S = "300m_with_friend", 75.0
 ROWS = (*FINE_TUNES, *PRETRAININGS, WITH_FRIEND, "chat", "curves")
 WAITS = "emulated_waits"
 
@@ -113,8 +113,7 @@ class Bench:
             options = "--model=300m", "--data", self._novels, "--tokens=40M", "--share-secrets"
             ours = self._ours(row, WITH_FRIEND_S, *options)
             friend = sys.executable, "-m", "tests.benchmarks.gpu_runs.friend", ours.folder / "log"
-            self._start(f"{row}-friend", friend, imports_project=True)
-            return {"ours": ours}
+            return {"ours": ours, "friend": self._start(f"{row}-friend", friend, imports_project=True)}
         if row == "chat":
             command = sys.executable, "-m", "tests.benchmarks.gpu_runs.chat", self._folder / "models" / CHAT_SHAPE
             return {tool: self._start(f"chat-{tool}", [*command, tool], imports_project=True) for tool in CHAT_TOOLS}
@@ -221,12 +220,17 @@ def measure(bench: Bench, rows: Sequence[str]) -> Iterator[tuple[str, Figures]]:
         contender.wait_until_ready()
     for row, own in contenders.items():
         figures: Figures = {"matmul_tflops": round(matmul_tflops())} if row in PRETRAININGS else {}
+        if friend := own.pop("friend", None):
+            (friend.folder / GO).touch()
         figures |= {name: contender.take_turn() for name, contender in own.items()}
         shutil.rmtree(own["ours"].folder / "home", ignore_errors=True)
         if row in PRETRAININGS:
             figures["of_matmul_rate"] = round(figures["ours"].get("tflops", 0) / figures["matmul_tflops"], 3)
-        elif row == WITH_FRIEND and "failure" not in (ours := figures["ours"]):
-            figures["of_bare_step"] = round(ours["tokens_per_s"] / ours["bare_tokens_per_s"], 3)
+        elif friend:
+            friend.kill()
+            ours = figures["ours"]
+            if ours.get("events", {}).keys() >= {"averaged", "checkpoint_saved", "heldout_loss"}:
+                figures["of_bare_step"] = round(ours["tokens_per_s"] / ours["bare_tokens_per_s"], 3)
         elif row.endswith("whole_run"):
             times_s = {name: figures[name]["total_s"] for name in own if "total_s" in figures[name]}
             if (our_s := times_s.pop("ours", None)) and times_s:

@@ -213,10 +213,11 @@ def train(
     if output and tensorboard and Path(os.path.realpath(tensorboard)).is_relative_to(os.path.realpath(output)):
         # With the curves in it, the folder would be refused when the same command continues the run.
         raise UserError("the folder of --output is only for the model; name a folder outside it with --tensorboard")
+    from bootstrap.creation.run_length import RunLength, parse_tokens
     from llm_node.cli.whole_run.child_nodes import waiting_bootstrap_node
 
+    length = RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days)
     waiting = context.with_resource(waiting_bootstrap_node())  # before the slow imports
-    from bootstrap.creation.run_length import RunLength, parse_tokens
     from bootstrap.creation.run_request import RunRequest
     from bootstrap.saved_run import earlier_name
     from llm_node.cli.whole_run.train import Hosting, run_training  # takes seconds, so it comes after the checks
@@ -242,7 +243,7 @@ def train(
             prompt_columns=prompt_column, answer_column=answer_column, where=where, keep_secrets=keep_secrets
         ),
         train_on=train_on,
-        length=RunLength(epochs=epochs, tokens=None if tokens is None else parse_tokens(tokens), days=days),
+        length=length,
         must_end=True,
         overrides=overrides,
         config=shareable_options(context),

@@ -75,6 +75,10 @@ class ChildNode:
         ):  # `wait_for` reports a child that has ended
             pipe.write(json.dumps(arguments))
 
+    def terminate(self) -> None:
+        """Ask the child to end, without waiting for that."""
+        self._process.terminate()
+
     def wait_for(self, name: str) -> NodeEvent:
         """The latest event with this name, as soon as there is one.
 

@@ -306,7 +306,8 @@ def run_training(
     with ending_all_children(including=waiting):
         run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer, is_verbose=is_verbose)
         run.say(*run.data_lines, "")
-        had_ended = has_ended(home, run.manifest)
+        if (had_ended := has_ended(home, run.manifest)) and waiting:
+            waiting.terminate()  # the export may need its memory
         final = final_fingerprint(run.load_final(device=peer.device)) if had_ended else ""
         folder = folder_for_run(requested, run.manifest.run_id, may_rename=output is None, final=final)
         home_bytes = 0 if has_trained(home, run.manifest) else checkpoints_bytes(run.manifest)

@@ -2,7 +2,7 @@
 
     python -m tests.benchmarks.gpu_runs.friend LOG     joins with the link that `train` prints into this file
 
-It writes READY (turns.py) at once, because it may have to wait for the organiser's first steps.
+See turns.py for its files. It writes no result.
 """
 
 import re
@@ -13,8 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.benchmarks.clock_runs.commands import NETWORK
-from tests.benchmarks.gpu_runs.probe import run_command
-from tests.benchmarks.gpu_runs.turns import READY
+from tests.benchmarks.gpu_runs.probe import run_command, train_in_turn
 
 TOKENS_PER_S = 48_000
 """`300m` at 60 % of an RTX 4090's 165 TFLOP/s."""
@@ -39,10 +38,10 @@ def _stop_computing() -> None:
 
     FullModelTrainer.step = step  # type: ignore[method-assign, assignment]
     DeviceBackend.loss = lambda backend, batches: LossSum(_LOSS, 1)  # type: ignore[method-assign, assignment]
+    train_in_turn()
 
 
 def main(log: Path) -> None:
-    Path(READY).touch()
     while not (found := re.search(r"join --peer (\S+)\s", log.read_text())):
         time.sleep(0.2)
     sys.argv[1:] = "join", f"--peer={found[1]}", "--device=cpu", "--precision=fp32", "--home=home", *NETWORK

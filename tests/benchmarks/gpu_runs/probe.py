@@ -8,8 +8,8 @@ With the variable PROFILE, it then prints the slowest kernels of a step. VRAM_BY
 
 import asyncio
 import functools
-import itertools
 import json
+import math
 import os
 import sys
 import time
@@ -25,7 +25,7 @@ from tests.benchmarks.results import Figures
 _WARM_UP_STEPS, _WARM_UP_S = 6, 2.0
 _PROFILED_STEPS = 2
 _MIN_STEPS = 4
-_BARE_S = 0.3
+_BARE_S = 1.0
 _COUNTED_EVENTS = "exchange", "heldout_loss", "checkpoint_saved", "snapshot_published"
 
 
@@ -38,7 +38,10 @@ class _Steps:
         self._tokens: list[int] = []
         self._first: int | None = None
         self.losses: list[float] = []
-        self.began_s = 0.0
+        self._began_s = 0.0
+
+    def begin(self) -> None:
+        self._began_s = time.perf_counter()
 
     def count(self, sequences: Any) -> None:
         import torch
@@ -78,7 +81,7 @@ class _Steps:
             "tokens_per_step": round(sum(tokens) / len(tokens)),
             "steps": len(tokens),
             "median_step_ms": round(1000 * float(torch.tensor(times_s, dtype=torch.float64).diff().median()), 1),
-            "first_step_s": round(self._times_s[1] - self.began_s, 1),
+            "first_step_s": round(self._times_s[1] - self._began_s, 1),
             "tflops": round(
                 speed * (flops_per_token(manifest) + attention_flops * (not manifest.inner.lora_rank)) / 1e12
             ),
@@ -102,16 +105,17 @@ def _count_events(*, since_s: float) -> dict[str, int]:
     return Counter(event.get("outcome", event["event"]) for event in recent)
 
 
-def _bare_step_s(step: Any) -> float:
+def _bare_step_s(step: Any, *, usual_s: float) -> float:
     """The time of a step that is repeated with nothing else between."""
     import torch
 
-    times_s = []
-    while len(times_s) < 3 or times_s[-1] < times_s[1] + _BARE_S:
-        torch.cuda.synchronize()
-        times_s.append(time.perf_counter())
+    list(step())  # a new shape is captured first
+    torch.cuda.synchronize()
+    began_s = time.perf_counter()
+    for _ in range(num_steps := math.ceil(_BARE_S / usual_s)):
         list(step())
-    return min(later - earlier for earlier, later in itertools.pairwise(times_s))
+    torch.cuda.synchronize()
+    return (time.perf_counter() - began_s) / num_steps
 
 
 def _profile(step: Any) -> None:
@@ -137,33 +141,42 @@ def _watch(steps: _Steps) -> None:
     import torch
 
     from model.training.trainer import FullModelTrainer
-    from node.rounds.loop import RoundLoop
     from tests.gpu.real_gpu import limit_memory
 
     if vram_bytes := int(os.environ.get("VRAM_BYTES", "0")):
         limit_memory(torch.device("cuda", 0), vram_bytes)
-    real_step, real_run = FullModelTrainer.step, RoundLoop.run
+    real_step = FullModelTrainer.step
 
     def step(trainer: Any, sequences: Any, **options: Any) -> Generator[None, None, Any]:
         steps.count(sequences)
         if steps.is_done(trainer.manifest):
             figures = steps.figures(trainer)
-            bare_s = _bare_step_s(lambda: real_step(trainer, sequences, **options))
+            again = functools.partial(real_step, trainer, sequences, **options)
+            bare_s = _bare_step_s(again, usual_s=figures["median_step_ms"] / 1000)
             figures["bare_tokens_per_s"] = round(steps.last_tokens / bare_s)
             if os.environ.get("PROFILE"):
-                _profile(lambda: real_step(trainer, sequences, **options))
+                _profile(again)
             _finish(figures)
             time.sleep(3600)
         stats = yield from real_step(trainer, sequences, **options)
         steps.losses.append(stats.loss)
         return stats
 
+    FullModelTrainer.step = step  # type: ignore[method-assign, assignment]
+    train_in_turn(on_begin=steps.begin)
+
+
+def train_in_turn(*, on_begin: Callable[[], None] = lambda: None) -> None:
+    """Make the peer write READY when it has loaded its model, and wait for GO."""
+    from node.rounds.loop import RoundLoop
+
+    real_run = RoundLoop.run
+
     async def run(rounds: Any) -> None:
         await asyncio.to_thread(_wait_for_turn)
-        steps.began_s = time.perf_counter()
+        on_begin()
         await real_run(rounds)
 
-    FullModelTrainer.step = step  # type: ignore[method-assign, assignment]
     RoundLoop.run = run  # type: ignore[method-assign, assignment]
 
 

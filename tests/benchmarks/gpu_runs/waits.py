@@ -4,7 +4,7 @@
     queued_mb           the copies that it only queues
     busy_ms             its CPU time. The emulator also copies on that thread, which a real GPU does not
 
-It needs a process of its own, because the emulated GPU cannot be removed.
+The time in which a driver pins memory is not counted. This needs a process of its own, because the emulated GPU cannot be removed.
 """
 
 import asyncio

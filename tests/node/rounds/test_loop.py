@@ -9,6 +9,7 @@ from unittest import mock
 
 import pytest
 
+from node.computing.compute import Compute
 from node.rounds.loop import RoundLoop
 from node.rounds.timetable import GRACE_FRACTION
 from node.swarm.session import Session
@@ -93,3 +94,22 @@ async def test_a_gpu_trains_while_packing_waits_for_a_slow_checkpoint(
                 assert session.progress.rounds_done == 1
                 is_saved.set()
                 await eventually(lambda: session.progress.rounds_done == 2)
+
+
+@virtual
+async def test_a_gpu_trains_if_a_checkpoint_begins_just_before_packing(run: Run, tmp_path: Path) -> None:
+    signed, _ = changed(run, sync__round_s=ROUND_S, sync__total_rounds=100)
+    async with neighbourhood(tmp_path, 1) as (node,):
+        session = session_of(signed, node, recording()[0])
+        last_micro_batch = mock.AsyncMock()
+        async with training(session) as learner:
+            with (
+                mock.patch.object(learner.state, "can_stage", return_value=True),
+                mock.patch.object(session.compute, "wait_for_thread", last_micro_batch),
+                mock.patch.object(Compute, "has_work_beside_steps", property(lambda _: last_micro_batch.called)),
+            ):
+                await eventually(lambda: last_micro_batch.called)
+                before = len(learner.lr_scales)
+                await asyncio.sleep(10.0)
+                assert len(learner.lr_scales) - before >= 9
+                assert session.progress.rounds_done == 0
