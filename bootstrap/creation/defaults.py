@@ -16,6 +16,8 @@ from protocol.run.kinds import manifest_from_fields
 from protocol.run.manifest import MAX_TOTAL_S, InnerSpec, Manifest, ModelSpec, TransformersSpec
 from protocol.run.sizes import exchange_plan, num_trained_per_peer
 from protocol.run.step_rule import (
+    ENOUGH_STEPS,
+    FEW_STEPS,
     MANY_STEPS,
     STEPS_PER_PERIOD,
     batch_for_enough_steps,
@@ -33,7 +35,8 @@ CONTINUED_TRAINING_FACTOR = 1 / 5
 FINE_TUNING_RATE = 8e-5
 """For a short run that trains all weights of SmolLM2-135M."""
 DPO_FACTOR = 0.1
-"""DPO needs about a tenth of the rate of supervised fine-tuning. That is the ratio which trl advises for adapters."""
+"""DPO needs about a tenth of the rate of supervised fine-tuning. That is the ratio which trl advises for adapters.
+A run with fewer than FEW_STEPS gets more, so that it can move as far."""
 MEASURED_WIDTHS = 576, 2048
 """Between these, the rate falls with the square root of the width. Above them it falls with the width itself, which is safer."""
 STEP_TOKENS = {"1m": 2048, "3m": 4096, "10m": 8192, "25m": 8192, "50m": 16_384}
@@ -148,7 +151,8 @@ def _fine_tuning_rate(model: ModelSpec | TransformersSpec, inner: InnerSpec, *, 
     if inner.lora_rank:
         optimizer = INNER_OPTIMIZERS[inner.optimizer]
         rate *= optimizer.adapter_lr_factor * optimizer.rank_factor(inner.lora_rank)
-    rate *= DPO_FACTOR if inner.dpo_beta else 1.0
+    if inner.dpo_beta:
+        rate *= DPO_FACTOR * FEW_STEPS / min(max(num_steps, ENOUGH_STEPS), FEW_STEPS)
     rate *= length_factor(batch_tokens=inner.step_sequences * inner.sequence_tokens, num_steps=num_steps)
     return float(f"{rate:.2g}")
 

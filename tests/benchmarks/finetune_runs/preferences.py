@@ -24,7 +24,8 @@ from tests.benchmarks.size_runs.meter import MachineMeter
 from tests.model.formats.real_models import download
 from tests.model.training.pairs import Pair, dpo_run, ours_and_trl, with_adapters
 
-RIVAL_RATES = 1e-4, 3e-4, 1e-3
+RIVAL_RATE = 1e-3
+"""It gives a lower test loss than 1e-4 and 3e-4, which reach 71 and 75 %."""
 _PEER = "--threads=1", "--no-public-relays", *NETWORK
 _STEP_PAIRS = 4
 _BATCH_SIZE = 16
@@ -47,18 +48,16 @@ def one_step(run: FineTune, tasks: Path) -> Figures:
 
 
 def beside_trl(run: FineTune, tasks: Path) -> Figures:
-    """The rival takes its best rate by the test loss."""
+    """Ours has its default rate."""
     task = tasks / run.task
     own = _ours(run, tasks, num_peers=1)
     print(own, flush=True)
-    tried = [_rival(run, task, rate=rate) for rate in RIVAL_RATES]
-    rival = min(tried, key=lambda figures: figures["loss"])
+    rival = _rival(run, task, rate=RIVAL_RATE)
     return {
         "pairs": {split: len(read_pairs(task, split)) for split in ("train", "test")},
         "base": _judged(download(run.model), task, base=run.model),
         "ours": own,
         "rival": rival,
-        "tried": tried,
         **{f"{part}_speedup": round(rival[f"{part}_s"] / own[f"{part}_s"], 2) for part in ("training", "export")},
     }
 

@@ -75,6 +75,13 @@ def test_fine_tuning_has_a_rate_and_a_warm_up_for_its_width_and_its_optimizer(
     assert (inner.optimizer, inner.lr, inner.warmup_steps) == expected
 
 
+@pytest.mark.parametrize(("num_steps", "factor"), [(10, 0.32), (40, 0.32), (64, 0.2), (128, 0.1), (2000, 0.1)])
+def test_dpo_has_a_tenth_of_the_usual_rate_and_more_in_a_short_run(num_steps: int, factor: float) -> None:
+    usual = {"lora_rank": 16, "lr_steps": num_steps}
+    plain, dpo = (inner_spec(PRESETS["100m"], usual | more, is_pretrained=True) for more in ({}, {"dpo_beta": 0.1}))
+    assert dpo.lr / plain.lr == pytest.approx(factor, rel=0.08)  # each is rounded to two digits
+
+
 def test_a_new_model_on_little_text_gets_a_smaller_vocabulary_and_an_end(corpus: Path, store: BlobStore) -> None:
     made = make_run(request(corpus, model="3m", overrides={}, max_chars=5000, must_end=True), store)
     assert Tokenizer(store.read(made.tokenizer_blob)).vocab_size == made.model.vocab_size < PRESETS["3m"].vocab_size
