@@ -31,7 +31,7 @@ def main() -> None:
     os.environ.setdefault("TORCH_ROCM_AOTRITON_ENABLE_EXPERIMENTAL", "1")
     # model/hardware/torch_builds.py says the same in one line, and with a command that suits llm-node.
     filterwarnings("ignore", r"CUDA initialization: The NVIDIA driver|Found GPU\d|\s.* with CUDA capability sm_")
-    atexit.register(gc.freeze)  # the last garbage collections would take a second, because torch has so many objects
+    atexit.register(gc.unfreeze)  # Triton reports frozen objects as leaks
     _prepare_streams()
     try:
         from llm_node.cli.app import app

@@ -350,11 +350,12 @@ def test_a_package_built_for_another_machine_is_reported(tmp_path: Path) -> None
 def test_objects_in_cycles_are_freed_at_the_exit() -> None:
     """Otherwise libraries that use nanobind, such as Triton, print dozens of lines about leaks."""
     code = """
-import os, llm_node.__main__
+import gc, os, llm_node.__main__
 class Cycle:
     def __del__(self, write=os.write): write(2, b"freed")
 cycle = Cycle()
 cycle.itself = cycle
+gc.freeze()  # as `train` does
 llm_node.__main__.main()
 """
     assert subprocess.run([sys.executable, "-c", code, "--version"], capture_output=True).stderr == b"freed"
