@@ -110,8 +110,9 @@ def _main_row(num_peers: int = NUM_PEERS) -> Row:
 
 def _gpu_row(num_peers: int = NUM_PEERS) -> Row:
     speeds = (RTX_4090_TOKENS_PER_S * SyncSpec().planned_round_s,) * num_peers
-    own = {"speeds": speeds, "tokens": GPU_TOKENS, "model": "10m", "device": "cuda", "text": PACKAGES}
-    return Row(**own, settings={}, is_scale_model=False, baseline="10m")
+    return replace(
+        _main_row(), speeds=speeds, tokens=GPU_TOKENS, model="10m", device="cuda", text=PACKAGES, seed=0, baseline="10m"
+    )
 
 
 def _rival(name: str, row: Row) -> Row:
