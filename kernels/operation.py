@@ -25,7 +25,8 @@ _TOLERANCE = 0.03
 """The largest relative error of a result. Rounding to bf16 causes less than 0.01."""
 
 triton_devices: set[torch.device] = set()
-"""The GPUs on which this process may compile Triton kernels. Only training adds one, because compiling takes seconds."""
+"""The GPUs on which this process may compile Triton kernels. Compiling takes seconds, so only training adds one, and
+generating with experts."""
 _wants_reference = ContextVar("wants_reference", default=False)
 """The reference of a check may call other operations."""
 

@@ -17,6 +17,7 @@ from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import matmul_dtype
 from model.architectures.replayed_reader import ReplayedReader
 from model.architectures.transformer import BatchToken, Transformer
+from model.architectures.wrapped.replayed_rows import ReplayedRows
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
 
@@ -95,6 +96,8 @@ def generate(
     source = torch.Generator().manual_seed(seed)
     if isinstance(model, Transformer) and model.replays_decoding:
         return _continue_replayed(model, list(prompt_tokens), max_tokens, choice, source)
+    if isinstance(model, WrappedModel) and model.replays_decoding:
+        return _continue_replayed_row(model, list(prompt_tokens), max_tokens, choice, source)
 
     def choose(logits: Tensor) -> int:
         return choice.on_host(logits, choice.draw(source))[0]
@@ -149,6 +152,20 @@ def _continue_replayed(
         del reader  # the next one needs its memory
         max_tokens -= count
         text = text[-max(1, context // 2) :]
+
+
+def _continue_replayed_row(
+    model: WrappedModel, text: list[int], max_tokens: int, choice: TokenChoice, source: torch.Generator
+) -> Iterator[int]:
+    context = model.config.max_sequence_tokens
+    text = text[-context:]
+    reader = ReplayedRows(model, choice, max_tokens=min(context, len(text) + max_tokens))
+    for _ in range(max_tokens):
+        if len(text) > context:
+            text = text[-max(1, context // 2) :]
+        ((token, _),) = reader.read([text], [choice.draw(source)])
+        text.append(token)
+        yield token
 
 
 @torch.no_grad()
@@ -244,13 +261,26 @@ class _Texts:
 
     def write_padded(self, model: WrappedModel) -> None:
         """Each text has a row. A finished one repeats its last token, because not every kind of cache can drop a row."""
-        read = model.padded_reader()
-        rows = self.prompts
+        read: Callable[[list[list[int]], list[int]], list[list[int]]]
+        if model.replays_decoding:
+            read = ReplayedRows(model, self.choice, max_tokens=max(map(len, self.prompts)) + self.max_tokens).read
+        else:
+            read = functools.partial(self._read_rows_plainly, model.padded_reader())
+        rows = [[*prompt] for prompt in self.prompts]
         unfinished = [*range(len(rows))]
         while unfinished and self._has_time():
-            logits = read(rows)
-            unfinished = [text for text in unfinished if self._add(text, self._choose(text, logits[text]))]
-            rows = [tokens[-1:] for tokens in self.written]
+            chosen = read(rows, [*map(self.choice.draw, self._sources)])
+            self.tied.update(text for text in unfinished if chosen[text][1])
+            unfinished = [text for text in unfinished if self._add(text, chosen[text][0])]
+            for row, tokens in zip(rows, self.written, strict=True):
+                row.append(tokens[-1])
+
+    def _read_rows_plainly(
+        self, read: Callable[[list[list[int]]], Tensor], rows: list[list[int]], draws: list[int]
+    ) -> list[list[int]]:
+        """Like `ReplayedRows.read`."""
+        logits = read([row[-1:] for row in rows] if any(self.written) else rows)
+        return [self.choice.on_host(*pair) for pair in zip(logits, draws, strict=True)]
 
     def write_one_by_one(self, model: LanguageModel) -> None:
         for text, prompt in enumerate(self.prompts):

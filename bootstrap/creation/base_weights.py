@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 
 import psutil
+import torch
 from pydantic import BaseModel
 from torch import Tensor
 
@@ -31,6 +32,7 @@ from model.formats.model_folder import check_cached
 from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer, decode_tensors
 from model.hardware.mapped_memory import map_file
+from model.training.early_upload import EarlyUpload
 from model.training.initial_model import on_meta_device
 from model.training.weight_files import note_finite
 from node.units import size
@@ -39,6 +41,8 @@ from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import MAX_UNQUANTIZED_LAYERS, Dtype, Manifest
 from protocol.version import STORED_FORMAT
+
+_CPU = torch.device("cpu")
 
 
 class _Note(BaseModel):
@@ -50,15 +54,29 @@ class _Note(BaseModel):
 
 
 class BaseWeights:
-    """The weights of `model`, which is a folder or a name on the Hub. `folder` has its config.json."""
+    """The weights of `model`, which is a folder or a name on the Hub. `folder` has its config.json.
 
-    def __init__(self, draft: Manifest, *, model: str, folder: Path, store: BlobStore, progress: Progress) -> None:
+    Args:
+        upload_to: a device that will train with them in this process (model/training/early_upload.py).
+    """
+
+    def __init__(
+        self,
+        draft: Manifest,
+        *,
+        model: str,
+        folder: Path,
+        store: BlobStore,
+        progress: Progress,
+        upload_to: torch.device = _CPU,
+    ) -> None:
         self._draft = draft
         self._model = model
         self._folder = folder
         self._store = store
         self._progress = progress
         self._is_frozen = draft.inner.lora_rank > 0
+        self._upload = EarlyUpload(upload_to if self._is_frozen and not draft.stages else _CPU)
         self._report = ReadReport()
         self._blobs: dict[int, BlobId] = {}
         self._has_stopped = threading.Event()
@@ -71,7 +89,7 @@ class BaseWeights:
         """
         try:
             key = self._source_hash()
-            with _lock(self._store.root):
+            with _lock(self._store.root), self._upload:
                 note = self._find_stored(key)
                 dtype = note.dtype if note and len(self._blobs) == note.num_files else self._convert(key)
         except OSError as error:
@@ -104,8 +122,12 @@ class BaseWeights:
                 note = _Note.model_validate_json(path.read_bytes())
                 if note.is_frozen in (None, self._is_frozen):
                     report.done_bytes += self._store.checked_path(BlobId(path.stem)).stat().st_size
-                    self._blobs[note.number] = BlobId(path.stem)
+                    self._add(note.number, BlobId(path.stem))
         return note
+
+    def _add(self, number: int, blob: BlobId) -> None:
+        self._blobs[number] = blob
+        self._upload.add(decode_tensors(map_file(self._store.path(blob))))
 
     def _convert(self, key: str) -> Dtype:
         scratch = self._store.root / f"download-{key}"
@@ -148,7 +170,7 @@ class BaseWeights:
             blob = self._store.put_chunks(chunks if any(remote_bytes) else self._count_progress(chunks, "Converting"))
             self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
             note_finite(blob)
-            self._blobs[number] = blob
+            self._add(number, blob)
             differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
             is_frozen = self._is_frozen if differs else None
             notes.append(_Note(number=number, num_files=len(plan), dtype=dtype, is_frozen=is_frozen))

@@ -76,6 +76,7 @@ from model.formats.pretrained_files import PretrainedFiles
 from model.formats.pretrained_tokenizer import read_adapter_tokenizer, read_tokenizer
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
+from node.computing.device_choice import device_for_kept_weights
 from node.storage.home import Home
 from node.storage.layout import base_path_file, job_file
 from protocol.blobs.store import BlobStore
@@ -122,7 +123,7 @@ def make_run(
         private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
         home: has the runs that have trained the model before, if it is one of our exports.
         check_draft: can refuse the run before any weights are downloaded.
-        device: runs the initial model, for `keep_skills`.
+        device: runs the initial model, for `keep_skills`. In `keeping_weights_on_gpu`, it also gets a frozen base.
 
     Raises:
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
@@ -182,8 +183,14 @@ def make_run(
             check_draft(_drafts(request, config, weights=weights, data_tokens=data.expected_tokens(encoder)))
         if draft.is_fine_tuning:  # first, because preparing the data can take hours
             weights = model_folder(request.model, with_weights=True)
-            base = BaseWeights(draft, model=request.model, folder=weights, store=store, progress=data.progress)
-            blobs, dtype = base.store()
+            blobs, dtype = BaseWeights(
+                draft,
+                model=request.model,
+                folder=weights,
+                store=store,
+                progress=data.progress,
+                upload_to=device_for_kept_weights(device),
+            ).store()
             draft = _with_pretrained(_with_files(draft, blobs, store), dtype=dtype)
             files = PretrainedFiles.read(weights)
             data.notes += files.notes

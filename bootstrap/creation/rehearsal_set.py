@@ -34,7 +34,7 @@ from model.data.tokenizer import Tokenizer
 from model.formats.rehearsal_file import encode_rehearsal
 from model.generate import generate_batch
 from model.training.initial_model import mapped_initial_model
-from node.computing.device_choice import Inference, InferenceDevice, keeping_model_on_gpu
+from node.computing.device_choice import Inference, InferenceDevice, keeping_weights_on_gpu
 from protocol.blobs.store import BlobStore
 from protocol.errors import UserError
 from protocol.identity import BlobId
@@ -79,7 +79,7 @@ class RehearsalMaker:
         """The sequence length that the earlier examples need."""
         return length_to_fit(max(map(len, self._earlier), default=1))
 
-    @keeping_model_on_gpu()
+    @keeping_weights_on_gpu()
     def add_to(self, draft: Manifest, store: BlobStore, *, device: str) -> Manifest:
         """Store the set for a draft that has its data and its initial weights. Raises UserError."""
         model = mapped_initial_model(draft, store).eval()

@@ -43,7 +43,7 @@ from model.data.reading.options import ReadOptions
 from model.data.reading.report import ReadReport
 from model.data.reading.sources import Source
 from model.evaluate import LossSum
-from node.computing.device_choice import keeping_model_on_gpu
+from node.computing.device_choice import keeping_weights_on_gpu
 from node.storage.home import blobs_of
 from protocol.errors import UserError
 
@@ -73,7 +73,7 @@ def evaluate_run(trained: TrainedModel, request: EvaluationRequest, *, harness: 
     assert trained.run_folder
     store = blobs_of(trained.run_folder)
     start = starting_model(trained, store)
-    with keeping_model_on_gpu():
+    with keeping_weights_on_gpu():
         others = [_measure_source(start, trained, source, request) for source in request.sources]
         heldout = compare(start, trained, heldout_tokens(trained, store))
         score = score_answers(trained, heldout_questions(trained, store), writes_all=request.writes_all)
@@ -126,7 +126,7 @@ def _measure_source(
     return replace(losses, sample=sample, score=score)
 
 
-@keeping_model_on_gpu()
+@keeping_weights_on_gpu()
 def compare_models(models: Sequence[TrainedModel], request: EvaluationRequest) -> None:
     """Score one or more models on the same data, and on the general questions."""
     is_shared = share_heldout_set(models, has_other_data=bool(request.sources))

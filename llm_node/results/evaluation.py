@@ -28,7 +28,7 @@ from model.data.sequence_length import MAX_CHOSEN_SEQUENCE_TOKENS
 from model.data.shards import Tokens, decode_tokens
 from model.evaluate import LossSum
 from model.training.initial_model import mapped_initial_model
-from node.computing.device_choice import Inference, InferenceDevice, keeping_model_on_gpu
+from node.computing.device_choice import Inference, InferenceDevice, keeping_weights_on_gpu
 from node.storage.local_heldout import LocalHeldout, read_local_heldout
 from protocol.blobs.store import BlobStore
 from protocol.errors import DataError, UserError
@@ -223,7 +223,7 @@ def starting_model(trained: TrainedModel, store: BlobStore) -> TrainedModel:
     return replace(trained, model=mapped_initial_model(manifest, store), round=0)
 
 
-@keeping_model_on_gpu()
+@keeping_weights_on_gpu()
 def compare(
     start: TrainedModel, trained: TrainedModel, texts: Mapping[str, Tokens], *, longest_tokens: int = 0
 ) -> list[Comparison]:

@@ -12,7 +12,7 @@ from llm_node.results.scores import AnswerScore, Prediction, is_json
 from llm_node.results.trained_model import TrainedModel
 from model.data.prompting import Prompter
 from model.data.questions import HeldoutQuestion
-from node.computing.device_choice import keeping_model_on_gpu
+from node.computing.device_choice import keeping_weights_on_gpu
 
 QUICK_QUESTIONS = 200
 """With this many, the standard error of the accuracy is at most 3.5 percentage points."""
@@ -109,7 +109,7 @@ def _may_become(text: str, expected: str) -> bool:
     return expected.startswith(text.rstrip("\N{REPLACEMENT CHARACTER}").strip())
 
 
-@keeping_model_on_gpu()
+@keeping_weights_on_gpu()
 def score_answers(
     model: TrainedModel, questions: Sequence[HeldoutQuestion], *, writes_all: bool = False
 ) -> AnswerScore:

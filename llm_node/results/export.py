@@ -229,7 +229,10 @@ def _revision(trained: TrainedModel, options: ExportOptions) -> str:
 
 
 def _write_merged(folder: Path, trained: TrainedModel, dtype: Dtype, on_progress: OnProgress | None) -> None:
-    """Adapters are merged on the model's device. If that fails, the CPU writes the files again."""
+    """Adapters are merged on the model's device. If that fails, the CPU writes the files again.
+
+    The base is read from its checked files even if the GPU has kept it, because gaming cards do not notice flipped bits.
+    """
 
     def write(device: torch.device) -> list[None]:
         if isinstance(trained.model, WrappedModel):

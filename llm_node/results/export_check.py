@@ -30,7 +30,7 @@ from llm_node.results.rounding_check import (
 )
 from llm_node.results.trained_model import TrainedModel
 from model.architectures.language_model import LanguageModel
-from model.architectures.streaming import shallow_copy
+from model.architectures.streaming import frozen_matrices, shallow_copy
 from model.architectures.transformer import Transformer
 from model.architectures.wrapped.wrapped_model import PREFIX, WrappedModel
 from model.evaluate import LossSum
@@ -39,8 +39,10 @@ from model.formats.modelfile import GGUF_FILE
 from model.formats.peft_adapters import AdapterFolder
 from model.formats.weights import Float16OverflowError, decode_tensors
 from model.formats.wrapped_export import read_weights
+from model.hardware.kept_weights import KEPT_WEIGHTS
 from model.hardware.mapped_memory import map_file
 from model.training.initial_model import assign_frozen
+from node.computing.device_choice import keeping_weights_on_gpu
 from node.units import accuracy_text
 from protocol.errors import UserError, is_out_of_memory, one_line
 from protocol.helpers.routine_lines import Routine
@@ -107,6 +109,7 @@ class ExportCheck:
         return math.isfinite(self.trained_loss) and not self.loss <= self.trained_loss + MAX_LOSS_INCREASE
 
 
+@keeping_weights_on_gpu()
 def export_and_check(
     trained: TrainedModel,
     folder: Path,
@@ -134,6 +137,7 @@ def export_and_check(
         try:
             names, check = export.write_if_unchanged(replace(options, dtype=dtype))
         except NeedsFloat32Error as reason:
+            KEPT_WEIGHTS.release(spare=frozen_matrices(trained.model))  # a kept weight holds its deleted file's space
             say(f"The export gets float32, because {printable(str(reason))}.")
         else:
             say(f"The export has {dtype} like its base, because that keeps its loss and score.")

@@ -18,7 +18,7 @@ from llm_node.results.examples import Example, ExampleQuestions, continue_texts
 from llm_node.results.forgetting import GeneralAnswers, GeneralQuiz
 from llm_node.results.scores import AnswerScore
 from llm_node.results.trained_model import TrainedModel
-from node.computing.device_choice import keeping_model_on_gpu
+from node.computing.device_choice import keeping_weights_on_gpu
 from node.storage.home import blobs_of
 
 TRAINED_S = 60.0
@@ -35,7 +35,7 @@ class FinalAnswers(NamedTuple):
     general: GeneralAnswers | None
 
 
-@keeping_model_on_gpu()
+@keeping_weights_on_gpu()
 def final_answers(start: TrainedModel, trained: TrainedModel) -> FinalAnswers:
     """What both models write for the held-out data and the general questions."""
     assert trained.run_folder
@@ -57,7 +57,7 @@ def final_answers(start: TrainedModel, trained: TrainedModel) -> FinalAnswers:
     return FinalAnswers(continue_texts(start, trained, text, limit_s=min(START_S, TRAINED_S)), score, quiz.result())
 
 
-@keeping_model_on_gpu()
+@keeping_weights_on_gpu()
 def quick_score(model: TrainedModel) -> AnswerScore:
     """The score on as many held-out questions as the model answers quickly."""
     assert model.run_folder

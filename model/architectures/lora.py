@@ -18,6 +18,7 @@ from model.architectures.layers.adapters import Adapter
 from model.architectures.layers.linear import Linear, joined_layers
 from model.architectures.layers.matmul_formats import INT8, PreparedInt8
 from model.architectures.wrapped.experts import expert_weights, prepare_int8_experts
+from model.hardware.kept_weights import NO_KEPT_WEIGHTS, KeptWeights
 from model.hardware.mapped_memory import release_pages
 
 
@@ -73,18 +74,23 @@ def use_int8(model: nn.Module) -> None:
 
 
 def prepare_int8(
-    model: nn.Module, device: torch.device, dtype_of: Callable[[torch.dtype], torch.dtype]
+    model: nn.Module,
+    device: torch.device,
+    dtype_of: Callable[[torch.dtype], torch.dtype],
+    kept: KeptWeights = NO_KEPT_WEIGHTS,
 ) -> list[Tensor]:
     """Quantize the frozen weights once, for all passes on `device`. Returns those that were read.
 
     Only a CPU multiplies experts in int8. `dtype_of` gives the dtype in which the device reads a stored one.
+    Copies in `kept` are used up.
     """
     read = prepare_int8_experts(model) if device.type == "cpu" else []
     for layers in _with_float_weights(model):
         if not layers[0].weight.requires_grad:
             weights = [layer.weight for layer in layers]
+            sources = [kept.take(weight, device, dtype_of(weight.dtype)) for weight in weights]
             layers[0].format = PreparedInt8.of_weights(
-                [weight.to(device, dtype_of(weight.dtype)) for weight in weights]
+                [source.to(device, dtype_of(source.dtype)) for source in sources]
             )
             for weight in weights:
                 release_pages(weight)

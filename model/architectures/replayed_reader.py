@@ -95,10 +95,7 @@ class ReplayedReader:
         values = torch.tensor([value for row in (*rows, *wanted) for value in row])
         step = functools.partial(self._step, num_rows, num_keys)
         output = self.graphs.run(step, values, kind="decoding", shape=(num_rows, num_keys), size=num_rows * num_keys)
-        results = output.cpu().tolist()  # a caller's deadline needs this wait even without draws
-        if self._dtype == torch.float16 and not all(row[0] for row in results):
-            raise FloatingPointError
-        return [row[1:] for row in results[: len(draws)]]
+        return chosen_rows(output, self._dtype)[: len(draws)]  # a caller's deadline needs this wait even without draws
 
     @torch.no_grad()
     def _step(self, num_rows: int, num_keys: int, values: Tensor) -> Tensor:
@@ -110,13 +107,29 @@ class ReplayedReader:
         cache.num_keys = num_keys
         seen_texts = cache.texts.index_copy_(0, slots, texts)[:num_keys]
         seen_positions = cache.positions.index_copy_(0, slots, positions)[:num_keys]
-        device = model.device.type
-        # A graph would keep the addresses of autocast's cached weights after they are freed.
-        with torch.autocast(device, enabled=torch.is_autocast_enabled(device), cache_enabled=False):
+        with without_autocast_cache(model.device):
             hidden = model.embed(ids[None])
             window = model.config.sliding_window
             mask = batch_mask(hidden, texts=seen_texts, positions=seen_positions, window=window, queries=slots)
             hidden = model.through_layers(hidden, positions[None], mask, cache)[0].index_select(0, places)
             logits = model.head_logits(model.model.norm(hidden))
-        chosen = self._choose(logits, draws)
-        return torch.cat((logits.isfinite().all(dim=1, keepdim=True).to(chosen.dtype), chosen), dim=1)
+        return choose_in_graph(self._choose, logits, draws)
+
+
+def without_autocast_cache(device: torch.device) -> torch.autocast:
+    """A graph would keep the addresses of autocast's cached weights after they are freed."""
+    return torch.autocast(device.type, enabled=torch.is_autocast_enabled(device.type), cache_enabled=False)
+
+
+def choose_in_graph(choose: Callable[[Tensor, Tensor], Tensor], logits: Tensor, draws: Tensor) -> Tensor:
+    """The rows of `choose`, each after a value that says whether its logits are finite. This does not wait for the GPU."""
+    chosen = choose(logits, draws)
+    return torch.cat((logits.isfinite().all(dim=1, keepdim=True).to(chosen.dtype), chosen), dim=1)
+
+
+def chosen_rows(output: Tensor, dtype: torch.dtype) -> list[list[int]]:
+    """Wait for the result of `choose_in_graph`. Raises FloatingPointError if matmuls in `dtype` have overflowed fp16."""
+    rows = output.cpu().tolist()
+    if dtype == torch.float16 and not all(row[0] for row in rows):
+        raise FloatingPointError
+    return [row[1:] for row in rows]

@@ -25,12 +25,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from kernels.frozen_matrix import SCALES_SUFFIX
+from kernels.frozen_matrix import SCALES_SUFFIX, FrozenMatrix, are_adjacent
 from model.architectures.language_model import ModelPart
 from model.architectures.layers.checkpointing import HEAP_LIMIT
 from model.architectures.layers.linear import joined_layers
 from model.architectures.lora import quantizable_weights
 from model.hardware.devices import has_own_memory, is_cpu
+from model.hardware.kept_weights import NO_KEPT_WEIGHTS, KeptWeights
 from model.hardware.mapped_memory import read_pages, release_pages
 
 _NUM_BUFFERS = 2
@@ -74,6 +75,11 @@ def streamed_tensors(model: ModelPart, num_streamed: int) -> set[Tensor]:
     return {*in_layers, *outside}
 
 
+def resident_matrices(model: ModelPart, num_streamed: int) -> set[Tensor]:
+    """The frozen matrices that move to the device, if this many layers are streamed."""
+    return frozen_matrices(model) - streamed_tensors(model, num_streamed)
+
+
 def buffer_groups(model: ModelPart, num_streamed: int) -> list[list[Tensor]]:
     """The groups of tensors that share their memory on a GPU."""
     groups: dict[object, list[Tensor]] = {}
@@ -90,6 +96,7 @@ def place(
     num_streamed: int = 0,
     frozen_dtype: Callable[[torch.dtype], torch.dtype] = lambda stored: stored,
     unmoved: Iterable[Tensor] = (),
+    kept: KeptWeights = NO_KEPT_WEIGHTS,
 ) -> LayerStream | None:
     """Move a model from RAM and its mapped files to a device. Afterwards it cannot be moved or copied.
 
@@ -97,6 +104,7 @@ def place(
         num_streamed: the number of layers to stream.
         frozen_dtype: gives the dtype on the device for that of a frozen matrix.
         unmoved: further tensors that stay in their files.
+        kept: may have copies of the frozen matrices, and gets those that are made here.
 
     Returns:
         What streams the layers, if any are streamed.
@@ -117,13 +125,13 @@ def place(
             for tensor, buffer in _adjacent(joined, device, dtype_of(joined[0])):
                 placed |= {sharer: _like(sharer, buffer.detach()) for sharer in sharers.pop(tensor)}
         elif all(tensor in frozen and tensor not in placed for tensor in joined):
-            for tensor, part in _adjacent(joined, device, dtype_of(joined[0])):
-                placed[tensor] = _like(tensor, part.copy_(tensor))
-                release_pages(tensor)
+            placed |= _move_frozen(joined, device, dtype_of(joined[0]), kept)
     for module in model.modules():
         for name, tensor in _own_tensors(module):
-            if tensor not in placed:
-                placed[tensor] = _like(tensor, tensor.detach().to(device, dtype_of(tensor), copy=tensor in frozen))
+            if tensor in frozen and tensor not in placed:
+                placed |= _move_frozen([tensor], device, dtype_of(tensor), kept)
+            elif tensor not in placed:
+                placed[tensor] = _like(tensor, tensor.detach().to(device))
                 release_pages(tensor)
             setattr(module, name, placed[tensor])
     if not layers:
@@ -137,6 +145,22 @@ def place(
         if isinstance(module, nn.Embedding):
             vars(module)["forward"] = functools.partial(_forward_on_cpu, module.forward, device)
     return stream
+
+
+def _move_frozen(
+    tensors: Sequence[Tensor], device: torch.device, dtype: torch.dtype, kept: KeptWeights
+) -> dict[Tensor, Tensor]:
+    """The copy of each tensor on the device, where they are adjacent."""
+    copies = [kept.take(tensor, device, dtype) for tensor in tensors]
+    is_kept = all(copy is not tensor and copy.dtype == dtype for copy, tensor in zip(copies, tensors, strict=True))
+    if not (is_kept and are_adjacent([*map(FrozenMatrix, copies)])):
+        copies = [part.copy_(source.detach()) for source, part in _adjacent(copies, device, dtype)]
+    moved = {}
+    for tensor, on_device in zip(tensors, copies, strict=True):
+        kept.put(tensor, on_device)
+        release_pages(tensor)
+        moved[tensor] = _like(tensor, on_device)
+    return moved
 
 
 def _joined_tensors(model: ModelPart) -> list[Sequence[Tensor]]:

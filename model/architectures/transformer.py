@@ -76,10 +76,10 @@ class DecoderLayer(nn.Module):
 
 
 def enable_tiling(model: nn.Module) -> None:
-    """Turn on `DecoderLayer.tiling` in all layers."""
+    """Turn on `DecoderLayer.tiling` in all layers, or that of a wrapped model."""
     for module in model.modules():
-        if isinstance(module, DecoderLayer):
-            module.tiling = True
+        if hasattr(module, "tiling"):
+            vars(module)["tiling"] = True
 
 
 def enable_activation_checkpointing(model: nn.Module) -> bool:

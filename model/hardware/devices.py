@@ -20,6 +20,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from kernels.checks import store_results
 from model.hardware.cgroups import control_groups
+from model.hardware.kept_weights import KEPT_WEIGHTS
 from model.hardware.wsl import is_wsl
 from protocol.errors import is_out_of_memory
 from protocol.helpers.private_folders import private_cache
@@ -90,10 +91,12 @@ def total_bytes(device: Device) -> int:
 
 
 def free_on(device: torch.device | str, host_bytes: int) -> int:
-    """Free memory of the device if it has its own, else as much of `host_bytes` as it may use."""
+    """Free memory of the device if it has its own, else as much of `host_bytes` as it may use. Kept weights count as
+    free, because a model either uses or releases them."""
     if is_cpu(device):
         return host_bytes
-    return int(min(free_gpu_bytes(device), math.inf if has_own_memory(device) else host_bytes))
+    unused_bytes = min(free_gpu_bytes(device), math.inf if has_own_memory(device) else host_bytes)
+    return int(unused_bytes) + KEPT_WEIGHTS.size_bytes(device)
 
 
 def free_gpu_bytes(device: Device) -> float:

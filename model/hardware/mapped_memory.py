@@ -6,6 +6,7 @@ That page cache is shared by all processes, and is given to other programs when 
 
 import contextlib
 import mmap
+import os
 import sys
 import tempfile
 import threading
@@ -21,20 +22,26 @@ from protocol.errors import UserError
 _CHUNK_BYTES = 4 << 20
 _read_only_maps = weakref.WeakKeyDictionary[mmap.mmap, int]()
 """The start address of each mapping of `map_file`."""
+_maps_by_file = weakref.WeakValueDictionary[object, mmap.mmap]()
 _maps_lock = threading.Lock()
 
 
 def map_file(path: Path) -> memoryview:
-    """The content of a file, which is read when it is used. Writing to it ends the process. Raises OSError."""
-    if not path.stat().st_size:  # it could not be mapped
-        return memoryview(b"")
-    with path.open("rb") as file:
-        mapping = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    """The content of a file, which is read when it is used. Writing to it ends the process. Raises OSError.
+
+    As long as it is in use, the unchanged file has the same address under each of its names.
+    """
+    with path.open("rb") as file, _maps_lock:
+        status = os.fstat(file.fileno())
+        if not status.st_size:  # it could not be mapped
+            return memoryview(b"")
+        stamp = status.st_dev, status.st_ino or path, status.st_size, status.st_mtime_ns
+        if (mapping := _maps_by_file.get(stamp)) is None:
+            mapping = _maps_by_file[stamp] = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+            _read_only_maps[mapping] = np.frombuffer(mapping, np.uint8).ctypes.data
     if sys.platform == "linux":
         with contextlib.suppress(OSError):  # a kernel without huge pages
             mapping.madvise(mmap.MADV_HUGEPAGE)  # Linux then reads megabytes at a time, with less CPU time
-    with _maps_lock:
-        _read_only_maps[mapping] = np.frombuffer(mapping, np.uint8).ctypes.data
     return memoryview(mapping)
 
 

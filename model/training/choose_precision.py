@@ -46,6 +46,14 @@ _KERNEL_CHECK_TOKENS = 160
 """Linear attention works on chunks of 64 tokens, so this has two full chunks and a partial one."""
 
 
+_without_triton: set[torch.device] = set()
+
+
+def refuse_triton(device: torch.device) -> None:
+    """Let `allow_triton` do nothing from now on, because the user wants no compiling."""
+    _without_triton.add(device)
+
+
 def allow_triton(device: torch.device) -> None:
     """Let this process use the kernels of kernels/gpu on a device, if Triton can compile for it. Otherwise this warns."""
 
@@ -53,9 +61,9 @@ def allow_triton(device: torch.device) -> None:
         example = adamw.example(torch.empty(0), 1e-8)
         return "" if adamw.error(adamw.versions[0], example, device) < 0.01 else "its results are wrong"
 
-    if device.type in ("cuda", "xpu") and importlib.util.find_spec("triton"):
+    if device.type in ("cuda", "xpu") and device not in _without_triton and importlib.util.find_spec("triton"):
         use_private_compile_cache()
-        consequence = f"compiling failed ({{problem}}), so training is slower; {compile_remedy(device)}"
+        consequence = f"compiling failed ({{problem}}), so the GPU is slower; {compile_remedy(device)}"
         if not find_problem("Triton", device, check, consequence=consequence):
             triton_devices.add(device)
 

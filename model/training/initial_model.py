@@ -16,7 +16,7 @@ from torch import Tensor
 from model.architectures.initial_weights import initialise, weights_sha256
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.lora import add_adapters, prepare_int8, use_int8
-from model.architectures.streaming import LayerStream, frozen_matrices, place
+from model.architectures.streaming import LayerStream, frozen_matrices, place, resident_matrices
 from model.architectures.transformer import (
     Stage,
     Transformer,
@@ -26,6 +26,7 @@ from model.architectures.transformer import (
 )
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import Buffer, decode_weights
+from model.hardware.kept_weights import KEPT_WEIGHTS, NO_KEPT_WEIGHTS, KeptWeights
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.flat_parameters import FlatWeights
 from model.training.recipe import PLAIN_RECIPE, Recipe
@@ -134,12 +135,17 @@ def initial_model(
     """
     model = model_shapes(manifest, stage)
     _set_initial_weights(model, manifest, store)
-    apply_recipe(model, recipe)
+    apply_recipe(model, recipe, KEPT_WEIGHTS if stage is None else NO_KEPT_WEIGHTS)
     return model
 
 
-def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
-    """Turn on the recipe's optimizations, and move the model to its device. Returns the result of `place`."""
+def apply_recipe(model: ModelPart, recipe: Recipe, kept: KeptWeights = NO_KEPT_WEIGHTS) -> LayerStream | None:
+    """Turn on the recipe's optimizations, and move the model to its device. Returns the result of `place`.
+
+    Of the `kept` weights, only those of this model remain.
+    """
+    num_streamed = recipe.optimizations.num_streamed_layers
+    kept.release(spare=resident_matrices(model, num_streamed))
     if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
     if recipe.optimizations.tiling:
@@ -152,9 +158,10 @@ def apply_recipe(model: ModelPart, recipe: Recipe) -> LayerStream | None:
     return place(
         model,
         recipe.device,
-        num_streamed=recipe.optimizations.num_streamed_layers,
+        num_streamed=num_streamed,
         frozen_dtype=recipe.frozen_dtype,
-        unmoved=prepare_int8(model, recipe.device, recipe.frozen_dtype) if recipe.prepares_int8 else (),
+        unmoved=prepare_int8(model, recipe.device, recipe.frozen_dtype, kept) if recipe.prepares_int8 else (),
+        kept=kept,
     )
 
 

@@ -14,6 +14,7 @@ from model.architectures.activation_memory import TILE_TOKENS
 from model.architectures.language_model import LanguageModel, ModelPart
 from model.architectures.layers.precision import FP32, Precision
 from model.architectures.streaming import gpu_bytes
+from model.architectures.wrapped.tiling import tiled_values
 from model.hardware.devices import free_on, has_own_memory, is_cpu
 from model.training.initial_model import model_shapes
 from model.training.memory_formulas import (
@@ -142,8 +143,9 @@ class MemoryEstimate:
     @property
     def _can_tile(self) -> bool:
         """Shorter sequences need no tiles, because a smaller micro-batch saves as much."""
-        is_long = self.manifest.sequence_tokens > TILE_TOKENS
-        return is_long and isinstance(self.manifest.model, ModelSpec) and not is_cpu(self.device)
+        if self.manifest.sequence_tokens <= TILE_TOKENS or is_cpu(self.device):
+            return False
+        return isinstance(self.manifest.model, ModelSpec) or all(map(tiled_values, self._model.layers))
 
     @property
     def _offloading_optimizations(self) -> MemoryOptimizations:

@@ -27,6 +27,7 @@ from model.architectures.lora import adapters_of, quantizable_weights
 from model.architectures.streaming import buffer_groups, frozen_matrices, streamed_tensors
 from model.architectures.transformer import trained_parameters
 from model.architectures.wrapped.experts import expert_weights
+from model.architectures.wrapped.tiling import tiled_values
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.hardware.devices import has_own_memory, is_cpu
 from model.training.initial_model import model_shapes
@@ -182,11 +183,14 @@ class MemoryFormulas:
         return total
 
     def _other_tiles_bytes(self, num_tokens: int) -> int:
-        """The part of `saved_bytes` that tiling saves: four arrays as wide as the feed-forward layer, in all tiles but one."""
+        """The part of `saved_bytes` that tiling saves: arrays as wide as the feed-forward layer, in all tiles but one."""
         config = self.manifest.model
-        if not isinstance(config, ModelSpec) or is_cpu(self.device):
+        if is_cpu(self.device):
             return 0
-        token_bytes = (4 * self.precision.dtype.itemsize - self.precision.int8) * config.intermediate_size
+        if isinstance(config, ModelSpec):
+            token_bytes = (4 * self.precision.dtype.itemsize - self.precision.int8) * config.intermediate_size
+        else:
+            token_bytes = self.precision.dtype.itemsize * min(map(tiled_values, self.part.layers))
         return token_bytes * max(0, num_tokens - TILE_TOKENS)
 
     def _temporary_attention_bytes(self) -> float:

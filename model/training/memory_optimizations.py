@@ -10,7 +10,7 @@ class MemoryOptimizations:
     Args:
         quantized_state: the optimizer's state has 8 bits. This costs hardly any speed or quality.
         checkpointing: activation checkpointing. A step takes a third longer.
-        tiling: with checkpointing, our decoder computes the feed-forward layer in tiles of tokens. The gradients change
+        tiling: with checkpointing, a dense feed-forward layer is computed in tiles of tokens. The gradients change
             only by rounding.
         bf16_weights: weights and gradients are in bf16; only for runs without adapters. This changes the results a little.
         num_streamed_layers: the weights of this many layers are not kept on the device, but read in each pass

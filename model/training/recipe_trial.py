@@ -24,7 +24,6 @@ from kernels.blockwise import dequantize_nf4
 from kernels.checks import has_graphs
 from kernels.frozen_matrix import FrozenMatrix, fits_nf4
 from kernels.graphs import Graphs
-from kernels.sampling import TokenChoice
 from model.architectures.activation_memory import attention_bytes, layer_activation_bytes
 from model.architectures.compiling import LayerCompiler
 from model.architectures.initial_weights import initialise
@@ -32,10 +31,9 @@ from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import Precision
 from model.architectures.lora import adapters_of, add_adapters, quantizable_weights
 from model.architectures.presets import PRESETS
-from model.architectures.replayed_reader import ReplayedReader
 from model.architectures.shrinking import shrink_settings
 from model.architectures.streaming import frozen_matrices
-from model.architectures.transformer import BatchToken, Transformer
+from model.architectures.transformer import Transformer
 from model.architectures.wrapped.trial import check_spec
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.data.batch_format import START, one_per_row
@@ -43,6 +41,7 @@ from model.data.batches import num_targets
 from model.formats.pretrained_4bit import nf4_codes, nf4_scales
 from model.hardware.devices import empty_cache, free_gpu_bytes, is_cpu, synchronize
 from model.training.adapter_check import MIN_FRACTION, small_layer, surviving_fraction
+from model.training.decoding_trial import decoding_problem
 from model.training.flat_parameters import FlatParameters
 from model.training.gradients import Gradients
 from model.training.initial_model import allocate, apply_recipe
@@ -192,41 +191,16 @@ class RecipeTrial:
             return TrialResult(error)
         return TrialResult(error, f"its logits differ from the CPU's by {100 * error:.0f} %")
 
-    @torch.no_grad()
     def check_decoding(self, precision: Precision) -> str:
-        """Why our decoder must not generate with a `ReplayedReader`; empty if it may. The logits of one text and of two are
-        compared with the CPU's, and so are the tokens that are sampled from them."""
-        plain = self._small_decoder()
-        model = self._small_decoder()
+        """Why the model must not generate with graphs; empty if it may (decoding_trial.py)."""
+        findings = check_spec(self.model) if isinstance(self.model, TransformersSpec) else None
+        if findings and not (findings.small_settings and findings.ignores_padding):
+            return "this model has no small version, or cannot ignore padding"
+        build = self._small_wrapped_model if findings else self._small_decoder
+        plain, model = build(), build()
         apply_recipe(plain, PLAIN_RECIPE)
         apply_recipe(model, Recipe(device=self.device, precision=precision))
-        choice = TokenChoice(temperature=0.01, top_p=0.9)
-        source = torch.Generator().manual_seed(0)
-
-        def choose(logits: Tensor, draws: Tensor) -> Tensor:
-            return torch.cat((choice(logits, draws)[:, :1].float(), logits), dim=1)
-
-        for texts in (_random_tokens(1, 7), _random_tokens(2, 7)):
-            count, length = texts.shape
-            with torch.autocast("cpu", enabled=False):
-                expected = plain.logits(texts).transpose(0, 1).flatten(0, 1)
-            draws = [choice.draw(source) for _ in expected]
-            rows: list[list[int]] = []
-            with precision.autocast(self.device):
-                sizes = {"num_texts": count, "num_prompt_tokens": count, "num_new_tokens": count * length}
-                reader = ReplayedReader(model, choose, **sizes)
-                for position, ids in enumerate(texts.T.tolist()):
-                    tokens = [BatchToken(token, text, position) for text, token in enumerate(ids)]
-                    rows += reader.read(tokens, dict(enumerate(draws[len(rows) : len(rows) + count])))
-            reader.graphs.release()
-            chosen, logits = torch.tensor(rows).tensor_split([1], dim=1)
-            if reader.graphs.failure:
-                return reader.graphs.failure
-            if not (error := float((logits - expected).norm() / expected.norm())) <= _TOLERANCES[precision.dtype]:
-                return f"its logits differ from the CPU's by {100 * error:.0f} %"
-            if not chosen.long().equal(choice(logits, torch.tensor(draws))[:, :1]):
-                return "it samples other tokens than the CPU"
-        return ""
+        return decoding_problem(model, plain=plain, precision=precision, tolerance=_TOLERANCES[precision.dtype])
 
     def speeds(self, precisions: Sequence[Precision]) -> dict[Precision, float]:
         """Tokens per second, times the model's parameters; on a CPU, of one core. It is 0 if a kernel is missing.

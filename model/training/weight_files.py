@@ -8,7 +8,7 @@ A file has the weight `NAME` of a linear layer or of experts in 16 or 32 bits, o
 """
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Mapping
 
 import torch
 from torch import Tensor
@@ -21,6 +21,7 @@ from model.architectures.streaming import frozen_matrices
 from model.architectures.wrapped.wrapped_model import WrappedModel
 from model.formats.weights import decode_tensors, file_number
 from model.hardware.mapped_memory import map_file, release_pages
+from model.training.early_upload import EarlyUpload
 from protocol.blobs.store import BlobStore
 from protocol.errors import CheckpointError
 from protocol.identity import BlobId
@@ -50,11 +51,14 @@ class WeightFiles:
         else:
             self._files = [files[number] for number in sorted({*map(file_number, self._parameters)})]
 
-    def check(self) -> Iterator[float]:
-        """Do the slow part of `load` file by file. Yields the fraction that is done."""
-        for number, file in enumerate(self._files, start=1):
-            self._tensors(file)
-            yield number / len(self._files)
+    def check(self, device: torch.device) -> Generator[float]:
+        """Do the slow part of `load` file by file, and meanwhile upload the checked ones (early_upload.py).
+        Yields the fraction that is done."""
+        with EarlyUpload(device) as upload:
+            for number, file in enumerate(self._files):
+                yield number / len(self._files)
+                upload.add(self._tensors(file))
+        yield 1.0
 
     def load(self) -> None:
         """Give the model all its parameters but the adapters."""

@@ -13,17 +13,18 @@ import contextlib
 import functools
 import logging
 from collections.abc import Callable, Iterable, Iterator
-from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 
 import torch
 from torch import Tensor
 
 from kernels.checks import find_problem, has_graphs, is_capturing
+from kernels.operation import triton_devices
 from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import FP32, Precision
-from model.architectures.streaming import frozen_matrices, gpu_bytes, place, shallow_copy
+from model.architectures.streaming import frozen_matrices, gpu_bytes, place, resident_matrices, shallow_copy
 from model.architectures.transformer import Transformer
+from model.architectures.wrapped.experts import has_experts
 from model.hardware.devices import (
     all_devices,
     best_device,
@@ -33,9 +34,10 @@ from model.hardware.devices import (
     limit_gpu_memory,
     select_device,
 )
+from model.hardware.kept_weights import KEPT_WEIGHTS
 from model.hardware.memory import free_memory_bytes
 from model.hardware.torch_builds import gpu_remedy, may_be_slower_than_cpu, missing_gpu_problem
-from model.training.choose_precision import check_optional_kernels, inference_precision, likely_precision
+from model.training.choose_precision import allow_triton, check_optional_kernels, inference_precision, likely_precision
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_policy import unconstrained_bytes
 from model.training.recipe import Recipe
@@ -50,6 +52,8 @@ logger = logging.getLogger(__name__)
 
 MIN_PARAMETERS_FOR_TRIAL = 100_000_000
 """A CPU runs smaller models in fp32, because measuring bf16 would take longer than it saves."""
+_MAX_FRACTION_WITH_KEPT = 0.85
+"""The kept weights of other models stay only well within the free memory. Running out would cost far more than an upload."""
 
 
 def usable_device(requested: str) -> str:
@@ -129,6 +133,7 @@ class InferenceDevice:
                 yield from work(device)
                 return
             except (RuntimeError, MemoryError, DataError) as error:
+                KEPT_WEIGHTS.release()
                 self._warn_or_raise(device, error)
             finally:
                 torch.set_float32_matmul_precision(old_precision)
@@ -150,39 +155,36 @@ class InferenceDevice:
 
 @dataclass(frozen=True, kw_only=True)
 class _GpuCopy:
-    """A copy of the mapped model `source`. For fp16, it `is_rounded`."""
+    """A copy of a mapped model. For fp16, it `is_rounded`."""
 
-    source: LanguageModel
     model: LanguageModel
     num_streamed: int
     is_rounded: bool
 
 
-@dataclass
-class _GpuSlot:
-    copy: _GpuCopy | None = None
-
-    def clear(self) -> None:
-        if self.copy is not None:
-            self.copy = None
-            release_freed_memory()
-
-
-_kept_slot: ContextVar[_GpuSlot | None] = ContextVar("kept_slot", default=None)
-
-
 @contextlib.contextmanager
-def keeping_model_on_gpu() -> Iterator[None]:
-    """In this block or function, each `Inference` leaves its model on the GPU for the next one, until another model needs
-    the memory. No model may be changed in it, and nothing else may need the GPU."""
-    if _kept_slot.get() is not None:
-        yield
-        return
-    with _kept_slot.set(slot := _GpuSlot()):
+def keeping_weights_on_gpu() -> Iterator[None]:
+    """In this block or function, frozen weights stay on the GPU for the next model that has them, as long as there is room
+    (model/hardware/kept_weights.py). None of them may be changed."""
+    is_outermost = not KEPT_WEIGHTS.is_keeping
+    with KEPT_WEIGHTS.keeping():
         try:
             yield
         finally:
-            slot.clear()
+            if is_outermost:
+                release_kept_weights()
+
+
+def device_for_kept_weights(name: str) -> torch.device:
+    """The GPU that `--device` stands for. It is the CPU if weights are not kept, or if several GPUs would train."""
+    devices = all_devices(usable_device(name) if KEPT_WEIGHTS.is_keeping else "cpu")
+    return devices[0] if len(devices) == 1 else torch.device("cpu")
+
+
+def release_kept_weights() -> None:
+    """Give the memory of the kept weights back to the system."""
+    if KEPT_WEIGHTS.release():
+        release_freed_memory()
 
 
 @dataclass
@@ -199,18 +201,14 @@ class Inference:
     device: InferenceDevice
     needs_fp32: bool = False
     generates: bool = False
-    _own_slot: _GpuSlot = field(default_factory=_GpuSlot)
-
-    @property
-    def _slot(self) -> _GpuSlot:
-        return _kept_slot.get() or self._own_slot
+    _copy: _GpuCopy | None = field(default=None, init=False)
 
     def run[T](self, work: Callable[[LanguageModel], T], *, num_tokens: int) -> T:
-        """Like `stream`, for work with a single result. It gives the GPU's memory back, except in `keeping_model_on_gpu`."""
+        """Like `stream`, for work with a single result. It gives the GPU's memory back, but for kept weights."""
 
         def once(model: LanguageModel) -> Iterator[T]:
             result = work(model)
-            self._finish()
+            self._copy = None
             yield result
 
         (result,) = self.stream(once, num_tokens=num_tokens)
@@ -222,19 +220,13 @@ class Inference:
         def first(model: LanguageModel) -> Iterator[bool]:
             is_finished = work(model)
             if is_finished:
-                self._finish()
+                self._copy = None
             yield is_finished
 
         (is_finished,) = self.stream(first, num_tokens=num_tokens)
         if not is_finished:
             self.needs_fp32 = True
             self.run(work, num_tokens=num_tokens)
-
-    def _finish(self) -> None:
-        """A copy that streams layers is not kept, because the next work may leave room for them."""
-        slot = self._slot
-        if slot is self._own_slot or (slot.copy is not None and slot.copy.num_streamed):
-            slot.copy = None
 
     def stream[T](self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
         """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
@@ -269,7 +261,7 @@ class Inference:
             except StopIteration:
                 return
             except Exception:
-                self._slot.copy = None
+                self._copy = None
                 raise
             yield result
 
@@ -280,37 +272,39 @@ class Inference:
         return FP32 if has_fp32 else inference_precision(device)
 
     def _copy_to(self, gpu: torch.device, precision: Precision, num_tokens: int) -> LanguageModel:
-        slot = self._slot
         is_rounded = precision.dtype == torch.float16
-        if slot.copy is not None and (slot.copy.source is not self.model or slot.copy.is_rounded != is_rounded):
-            slot.clear()
-        num_streamed = self._layers_to_stream(gpu, precision, num_tokens)
-        if slot.copy is not None and num_streamed > slot.copy.num_streamed:
-            slot.clear()
-        is_resident = not (num_streamed if slot.copy is None else slot.copy.num_streamed)
+        num_streamed = self._make_room(gpu, precision, num_tokens)
+        if self._copy and (self._copy.is_rounded != is_rounded or num_streamed > self._copy.num_streamed):
+            self._copy = None
+            release_freed_memory()
+        is_resident = not (self._copy.num_streamed if self._copy else num_streamed)
         replays = self.generates and is_resident and self._can_replay(gpu, precision)
-        if slot.copy is None:
+        if self._copy is None:
             copy = shallow_copy(self.model)
             if is_rounded:
                 frozen_dtype = Recipe(device=gpu, precision=precision).frozen_dtype
-                place(copy, gpu, num_streamed=num_streamed, frozen_dtype=frozen_dtype)
+                place(copy, gpu, num_streamed=num_streamed, frozen_dtype=frozen_dtype, kept=KEPT_WEIGHTS)
                 copy.layers[-1].register_forward_hook(_raise_on_overflow)
             else:
-                place(copy, gpu, num_streamed=num_streamed)
-            slot.copy = _GpuCopy(source=self.model, model=copy, num_streamed=num_streamed, is_rounded=is_rounded)
-        if isinstance(slot.copy.model, Transformer):
-            slot.copy.model.replays_decoding = replays
-        return slot.copy.model
+                place(copy, gpu, num_streamed=num_streamed, kept=KEPT_WEIGHTS)
+            self._copy = _GpuCopy(model=copy, num_streamed=num_streamed, is_rounded=is_rounded)
+        self._copy.model.replays_decoding = replays
+        return self._copy.model
 
     def _can_replay(self, gpu: torch.device, precision: Precision) -> bool:
-        if not (isinstance(self.model, Transformer) and has_graphs(gpu)):
+        if not has_graphs(gpu):
             return False
+        if not self.device.is_shared and any(map(has_experts, self.model.modules())):
+            allow_triton(gpu)  # without its kernel, each layer of experts waits for the GPU
         trial = RecipeTrial.of_run(self.manifest, gpu)
-        name = "decoding", trial.model, trial.lora_rank, trial.base_bits, precision
+        name = "decoding", trial.model, trial.lora_rank, trial.base_bits, precision, gpu in triton_devices
         consequence = f"generating with graphs fails on {gpu} ({{problem}}), so slower code replaces it"
+        if not isinstance(self.model, Transformer):  # some wrapped models always wait for the GPU
+            consequence = ""
         return not find_problem(name, gpu, functools.partial(trial.check_decoding, precision), consequence=consequence)
 
-    def _layers_to_stream(self, gpu: torch.device, precision: Precision, num_tokens: int) -> int:
+    def _make_room(self, gpu: torch.device, precision: Precision, num_tokens: int) -> int:
+        """Release the kept weights that are in the way, and return the number of layers to stream."""
         model = self.model
         if self.device.is_shared and self.manifest.stages:  # that peer takes as many stages as fit
             return len(model.layers)
@@ -318,12 +312,19 @@ class Inference:
         estimate = MemoryEstimate(self.manifest, device=gpu, has_fused_attention=is_fused)
         needed_bytes = functools.partial(estimate.inference_bytes, num_tokens=num_tokens, generates=self.generates)
         free_bytes = free_on(gpu, free_memory_bytes())
-        if (copy := self._slot.copy) is not None:
-            free_bytes += gpu_bytes(model, copy.num_streamed)
+        kept_bytes = KEPT_WEIGHTS.size_bytes(gpu)
+        foreign_bytes = KEPT_WEIGHTS.size_bytes(gpu, without=frozen_matrices(model))
+        if self._copy is not None:  # its kept weights have been counted
+            free_bytes += gpu_bytes(model, self._copy.num_streamed) - (kept_bytes - foreign_bytes)
         if self.device.is_shared:  # what the peer already has is unknown here, so it counts twice
             free_bytes -= unconstrained_bytes(replace(estimate, precision=likely_precision(gpu)))
         numbers = range(len(model.layers))
-        return bisect.bisect(numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes)
+        num_streamed = bisect.bisect(
+            numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes
+        )
+        if needed_bytes(model, num_streamed=0) + foreign_bytes > _MAX_FRACTION_WITH_KEPT * free_bytes:
+            KEPT_WEIGHTS.release(spare=resident_matrices(model, num_streamed))
+        return num_streamed
 
 
 def _unwrap(error: Exception) -> BaseException | None:

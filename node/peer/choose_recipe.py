@@ -13,6 +13,7 @@ from model.training.choose_precision import (
     checked_recipe,
     choose_precision,
     pays_to_compile,
+    refuse_triton,
     replay_problem,
 )
 from model.training.memory_estimate import MemoryEstimate
@@ -44,7 +45,8 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
     recipe = checked_recipe(trial, fastest, lambda precision: _plan(options, in_precision(precision)))
     warn_of_optimizations(options, recipe.optimizations)
     num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1
-    compiles = options.compiles and not is_cpu(trial.device)
+    # The compiler would decide by itself which tiles it keeps.
+    compiles = options.compiles and not is_cpu(trial.device) and not recipe.optimizations.tiling
     return replace(
         recipe,
         replays=not replay_problem(trial, recipe),
@@ -83,6 +85,8 @@ def measure_precision(options: PeerOptions, estimate: MemoryEstimate) -> tuple[R
     select_device(trial.device)
     if options.compiles:
         allow_triton(trial.device)
+    else:
+        refuse_triton(trial.device)
     return trial, choose_precision(trial, options.precision)
 
 

@@ -8,6 +8,7 @@ from averaging.config import DEFAULT_CONFIG
 from averaging.rule.replica import Allocator, zeros_in_memory
 from model.data.shards import Tokens
 from model.hardware.devices import is_cpu
+from model.hardware.kept_weights import KEPT_WEIGHTS
 from model.hardware.mapped_memory import zeros_on_disk
 from model.training.backend import Backend
 from model.training.device_backend import DeviceBackend
@@ -18,6 +19,7 @@ from model.training.weight_files import WeightFiles
 from node.audits.auditor import Auditor, AuditWeights
 from node.audits.prover import Prover
 from node.computing.compute import release_freed_memory
+from node.computing.device_choice import release_kept_weights
 from node.data.batches import BatchSource, LocalSource
 from node.data.initial_files import fetch_initial_files
 from node.learners.cluster.cluster_backend import ClusterBackend
@@ -86,9 +88,12 @@ class FullModelWorkload(LanguageModelWorkload):
         assert self._data is not None
         session = self._session
         await fetch_initial_files(session.manifest, session.node, None, memory_bytes=self._options.memory_bytes)
+        if self._options.cluster is not None:  # its ranks are other processes
+            await session.compute.run(release_kept_weights)
         recipe = await self.choose(choose_recipe)
-        await self._check_weights(recipe)
-        learner = await session.compute.run(self._build, recipe, *self._data)
+        with KEPT_WEIGHTS.keeping():
+            await self._check_weights(recipe)
+            learner = await session.compute.run(self._build, recipe, *self._data)
         self.note_recipe(recipe)
         return learner
 
@@ -99,12 +104,11 @@ class FullModelWorkload(LanguageModelWorkload):
         if not manifest.inner.lora_rank or self._options.cluster is not None:
             return
         shapes = await session.compute.run(model_shapes, manifest, None)
-        fractions = WeightFiles(shapes, manifest, session.node.store).check()
-        doing = "Checking the weights"
-        session.events.weights_progress(doing, fraction := 0.0)
+        fractions = WeightFiles(shapes, manifest, session.node.store).check(recipe.device)
+        fraction = 0.0
         while fraction < 1.0:
             fraction = await session.compute.run(fractions.__next__)
-            session.events.weights_progress(doing, fraction)
+            session.events.weights_progress("Checking the weights", fraction)
         if recipe.optimizations.num_streamed_layers:
             report_streaming(session.events, self._memory.estimate, recipe)
 
@@ -168,8 +172,13 @@ class FullModelWorkload(LanguageModelWorkload):
 
     async def release(self) -> None:
         """Raises OutOfMemoryError if memory ran out in the ranks of torchrun, which this peer cannot start again."""
+        KEPT_WEIGHTS.release()
         if self._options.cluster is not None:
             await self._session.compute.run(self._options.cluster.unload)
+
+    async def free_gpu(self) -> None:
+        if KEPT_WEIGHTS.is_keeping:
+            await self._session.compute.run(release_kept_weights)
 
     @property
     def is_privacy_spent(self) -> bool:

@@ -71,6 +71,9 @@ class Workload:
     async def release(self) -> None:
         """Forget the newest learner, so that its memory is free."""
 
+    async def free_gpu(self) -> None:
+        """A pause has begun, perhaps before the first learner. The owner may need the GPU."""
+
     async def finish(self) -> None:
         """The run has ended, or the owner's number of rounds is done. Not called if the peer is stopped before."""
 

@@ -14,6 +14,7 @@ weights (gpu_runs/inputs.py). The rivals get as many tokens per step as our defa
     8b_4_bits_whole_run     the same for 8B in 4 bits, with `before_first_step_s` and `after_last_s` (gpu_runs/whole_run.py)
     curves                  the mean loss in each quarter of 200 steps: on the GPU, and on the CPU in fp32 with several seeds
     emulated_waits          what an exchange and a checkpoint cost the compute thread (gpu_runs/waits.py); this needs no GPU
+    emulated_uploads        how often `train` uploads its base and its export (gpu_runs/uploads.py); this needs no GPU
 """
 
 import argparse
@@ -76,7 +77,6 @@ CHAT_TOOLS = "ours", "transformers", "transformers_compiled"
 PRETRAININGS = "100m", "300m", "1b"
 WITH_FRIEND, WITH_FRIEND_S = "300m_with_friend", 75.0
 ROWS = (*FINE_TUNES, *PRETRAININGS, WITH_FRIEND, "chat", "curves")
-WAITS = "emulated_waits"
 
 
 class Bench:
@@ -248,9 +248,18 @@ def _count_waits() -> Figures:
     return count_waits()
 
 
+def _count_uploads() -> Figures:
+    from tests.benchmarks.gpu_runs.uploads import count_uploads  # imports torch
+
+    return count_uploads()
+
+
+EMULATED = {"emulated_waits": _count_waits, "emulated_uploads": _count_uploads}
+
+
 def main() -> None:
     parser = arguments_for(__doc__)
-    parser.add_argument("--rows", nargs="+", choices=[*ROWS, WAITS], default=[*ROWS, WAITS])
+    parser.add_argument("--rows", nargs="+", choices=[*ROWS, *EMULATED], default=[*ROWS, *EMULATED])
     parser.add_argument("--novels", type=Path, default=ROOT / "build/novels", help="what `make build/novels` writes")
     parser.add_argument("--tokenizer", default="HuggingFaceTB/SmolLM2-135M-Instruct", help="its name, or a copy of it")
     parser.add_argument("--rivals", nargs="*", choices=RIVALS, default=list(RIVALS))
@@ -264,12 +273,11 @@ def main() -> None:
         folder = arguments.folder or Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="gpu-")))
         bench = Bench(folder.resolve(), arguments)
         stack.callback(bench.kill_all)
-        on_gpu = [row for row in results.missing(arguments.rows) if row != WAITS]
+        on_gpu = [row for row in results.missing(arguments.rows) if row not in EMULATED]
         for rows in itertools.batched(on_gpu, arguments.jobs, strict=False):
             for row, figures in measure(bench, rows):
                 results.store(row, figures)
-    if WAITS in arguments.rows:
-        results.measure_in_processes({WAITS: _count_waits}, jobs=1)
+    results.measure_in_processes({row: count for row, count in EMULATED.items() if row in arguments.rows}, jobs=1)
     finish({"rows": dict(results)}, arguments)
 
 

@@ -264,7 +264,7 @@ def manifest_of(case: Case, folder: Path, **changes: int) -> Manifest:
     elif case.model in PRESETS:
         manifest = planned_run(case.model)
     else:
-        (folder / "config.json").write_text(json.dumps({"model_type": case.model, **WRAPPED[case.model]}))
+        (folder / "config.json").write_text(json.dumps({"model_type": case.model, **WRAPPED[case.model], **changes}))
         manifest = planned_run(str(folder))
     tokenizer = manifest.tokenizer.model_copy(update={"chat_template": "{{ messages }}" if case.is_packed else ""})
     return as_published(manifest.model_copy(update={"tokenizer": tokenizer}), lora_bits=case.lora_bits)

@@ -1,7 +1,7 @@
-"""Finds the copies between RAM and the emulated GPU during which a real GPU would be idle."""
+"""Counts copies between RAM and the emulated GPU: those during which a real GPU would be idle, and repeated ones."""
 
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from types import SimpleNamespace
 from unittest import mock
@@ -10,6 +10,7 @@ import torch
 
 from tests.gpu.emulated.meter import Activity, Meter
 from tests.gpu.emulated.spec import KIND
+from tests.gpu.gpu import Gpu
 
 
 def without_prefetch_thread(*, is_late: bool = True) -> AbstractContextManager[object]:
@@ -41,3 +42,19 @@ class CopyCounter:
                 self.overlapped_bytes += activity.result.nbytes
             else:
                 self.blocking_bytes += activity.result.nbytes
+
+
+class UploadCounter:
+    """Counts from now on how often each of these tensors is uploaded."""
+
+    def __init__(self, gpu: Gpu, tensors: Iterable[torch.Tensor]) -> None:
+        self._tensors = [*tensors]
+        self._counts = {tensor.data_ptr(): 0 for tensor in self._tensors}
+        gpu.recorder.observers.append(self._observe)
+
+    def _observe(self, activity: Activity) -> None:
+        if activity.kind == "to_device" and (address := activity.arguments[0].data_ptr()) in self._counts:
+            self._counts[address] += 1
+
+    def counts(self) -> set[int]:
+        return {*self._counts.values()}

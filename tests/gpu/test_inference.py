@@ -19,11 +19,12 @@ from model.architectures.streaming import frozen_matrices, place
 from model.training.initial_model import mapped_initial_model
 from model.training.memory_estimate import MemoryEstimate
 from model.training.memory_policy import unconstrained_bytes
-from node.computing.device_choice import Inference, InferenceDevice, keeping_model_on_gpu
+from node.computing.device_choice import Inference, InferenceDevice, keeping_weights_on_gpu
 from node.peer.choose_recipe import choose_recipe
 from node.peer.options import PeerOptions
 from node.storage.home import Home
 from protocol.blobs.store import BlobStore
+from tests.gpu.copies import UploadCounter
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.scenarios import in_own_process, on
@@ -121,19 +122,18 @@ def test_an_evaluation_uploads_each_model_once_and_then_frees_it(gpu: Gpu, chat_
 
     def evaluation(device: str) -> tuple[list[float], list[list[str]]]:
         before, after = (replace(model, device=device) for model in (start, trained))
-        with keeping_model_on_gpu():
+        with keeping_weights_on_gpu():
             compared = compare(before, after, {"a": TOKENS[0].numpy(), "b": TOKENS[0].numpy() + 1})
             sampling = Sampling(max_tokens=3)
             answers = [after.answer_all([[token, 6]], sampling, deadline_s=float("inf")) for token in (5, 7)]
         return [loss.mean for pair in compared for loss in (pair.start, pair.trained)], answers
 
     losses, answers = evaluation("cpu")
-    uploads = []  # a mock would keep the models in memory
-    with mock.patch("node.computing.device_choice.place", lambda *given, **more: uploads.append(place(*given, **more))):
-        gpu_losses, gpu_answers = evaluation(gpu.kind)
+    uploads = UploadCounter(gpu, frozen_matrices(start.model) | frozen_matrices(trained.model))
+    gpu_losses, gpu_answers = evaluation(gpu.kind)
     assert gpu_losses == pytest.approx(losses, abs=1e-5)
     assert gpu_answers == answers
-    assert len(uploads) == 2
+    assert uploads.counts() == {1}
     assert gpu.meter.allocated_bytes == 0
 
 

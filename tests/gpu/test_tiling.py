@@ -8,7 +8,9 @@ import pytest
 import torch
 
 from kernels.operation import Operation
+from model.architectures.layers.checkpointing import split_into_tiles
 from model.architectures.layers.precision import Precision
+from model.architectures.wrapped import tiling
 from model.data.batch_format import START
 from model.training.device_backend import DeviceBackend
 from model.training.memory_estimate import MemoryEstimate
@@ -17,13 +19,14 @@ from model.training.memory_policy import cheapest_optimizations
 from model.training.recipe import Recipe
 from model.training.recipe_trial import RecipeTrial
 from protocol.run.manifest import Manifest
-from protocol.run.step_rule import StepSettings
+from protocol.run.step_rule import StepSettings, with_sequence_tokens
 from tests.cuda.steps import FREE_HOST_BYTES, Case, manifest_of, without_weights
 from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import recipe_for
 from tests.gpu.scenarios import in_own_process, on
 from tests.model.architectures.streamed import TOKENS, backend_of, gradient_of
+from tests.model.architectures.wrapped.families import run_of, trials_in_this_process
 from tests.model.training.keeping_runs import keeping_run
 from tests.model.training.pairs import batch_of, chat_model, dpo_run, polite_pairs
 from tests.node.pretrained import run_from
@@ -31,6 +34,13 @@ from tests.node.pretrained import run_from
 pytestmark = pytest.mark.slow
 
 TILING = MemoryOptimizations(checkpointing=True, tiling=True)
+WIDE_GRANITE = {
+    "hidden_size": 4096,
+    "intermediate_size": 12_800,
+    "num_attention_heads": 32,
+    "num_hidden_layers": 2,
+    "max_position_embeddings": 8192,
+}
 BF16 = Precision(torch.bfloat16)
 
 
@@ -58,6 +68,25 @@ def test_tiles_pass_the_check_of_a_peer_with_int8_and_with_offloading(gpu: Gpu, 
     for precision, optimizations in ("int8", TILING), ("bf16", offloading):
         recipe = replace(recipe_for(gpu.device, precision, saves_memory=False), optimizations=optimizations)
         assert trial.check(recipe).problem == ""
+
+
+@on(GpuSpec())
+@in_own_process
+def test_tiles_change_no_gradient_and_no_loss_of_a_wrapped_model(gpu: Gpu, tmp_path: Path) -> None:
+    for family in ("gemma3", "qwen3_5", "gpt2"):
+        with trials_in_this_process():
+            run = run_of(tmp_path / family, family, inner__lora_rank=4)
+        plain = backend_of(run, Recipe(device=gpu.device), num_streamed=0, recomputes=False)
+        tiled = backend_of(run, Recipe(device=gpu.device, optimizations=TILING), num_streamed=0)
+        expected = gradient_of(plain)
+        with mock.patch.object(tiling, "split_into_tiles", wraps=split_into_tiles) as splits:
+            assert (gradient_of(tiled) - expected).norm() < (1e-2 if gpu.is_real else 1e-5) * expected.norm()
+            assert splits.call_count >= len(tiled.model.layers)
+            with mock.patch.object(tiling, "TILE_TOKENS", 24):
+                splits.reset_mock()
+                in_tiles = plain.loss([TOKENS])
+            assert splits.call_count >= len(tiled.model.layers)
+        assert in_tiles.mean == pytest.approx(plain.loss([TOKENS]).mean, rel=1e-5)
 
 
 @pytest.mark.parametrize("objective", ["dpo", "keeping"])
@@ -109,6 +138,19 @@ def test_a_gpu_tiles_long_conversations_before_it_streams_and_stays_within_the_e
     assert cheapest_optimizations(estimate) == TILING
     assert not cheapest_optimizations(replace(estimate, assumed_gpu_bytes=8 << 30)).tiling
     assert 0.7 < peak_of_step(gpu, manifest, TILING) / estimate.needed_bytes(TILING) < 1
+
+
+@on(GpuSpec(has_values=False), real=False)
+@in_own_process
+def test_tiles_of_a_wrapped_model_save_memory_and_stay_within_the_estimate(gpu: Gpu, tmp_path: Path) -> None:
+    with trials_in_this_process():
+        manifest = manifest_of(Case("granite", "bf16", lora_bits=16, is_packed=True), tmp_path, **WIDE_GRANITE)
+    manifest = with_sequence_tokens(manifest, 8192)
+    estimate = MemoryEstimate(manifest, FREE_HOST_BYTES, gpu.device, precision=BF16)
+    assert TILING in estimate.possible_optimizations()
+    peak_bytes = peak_of_step(gpu, manifest, TILING)
+    assert 0.5 < peak_bytes / estimate.needed_bytes(TILING) < 1
+    assert peak_of_step(gpu, manifest, replace(TILING, tiling=False)) > 1.2 * peak_bytes
 
 
 @pytest.mark.very_slow

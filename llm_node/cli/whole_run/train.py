@@ -43,7 +43,7 @@ from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
 from node.computing.compute import release_freed_memory
-from node.computing.device_choice import usable_device
+from node.computing.device_choice import keeping_weights_on_gpu, release_kept_weights, usable_device
 from node.data.disk_estimate import checkpoints_bytes
 from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes, take_run_files
 from node.events import NodeEvent
@@ -281,6 +281,7 @@ class LocalRun:
         """Wait until the other peers have left, because this machine may have the only complete copy of the model."""
         if self._serves_no_trainers.is_set():
             return
+        release_kept_weights()
         limit_s = max(deadlines_of(self.manifest).download_s, MIN_STAY_S)
         with contextlib.suppress(KeyboardInterrupt):
             self.say("", f"Staying up to {duration(limit_s)}, so that your friends get the model. Ctrl-C skips this.")
@@ -303,7 +304,7 @@ def run_training(
     usable_device(peer.device)
     requested = output or Path(f"{request.name}-model")
     folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
-    with ending_all_children(including=waiting):
+    with ending_all_children(including=waiting), keeping_weights_on_gpu():
         run = LocalRun(home, request, hosting=hosting, if_changed=if_changed, peer=peer, is_verbose=is_verbose)
         run.say(*run.data_lines, "")
         if (had_ended := has_ended(home, run.manifest)) and waiting:

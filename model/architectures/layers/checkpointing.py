@@ -7,7 +7,7 @@ Streamed layers need the same, also without checkpointing.
 
 import contextlib
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextvars import ContextVar
 from typing import Any
 
@@ -69,6 +69,11 @@ def run_checkpointed(compute: Callable[..., Any], *arguments: Any) -> Any:
     return checkpoint(in_both_passes, *arguments, use_reentrant=False, preserve_rng_state=False)
 
 
+def split_into_tiles(rows: Tensor) -> Sequence[Tensor]:
+    """At least two, so that the short batch of a trial checks the same code."""
+    return torch.split(rows, min(TILE_TOKENS, math.ceil(len(rows) / 2)))
+
+
 def run_tiled(
     attend: Callable[..., tuple[Tensor, Tensor]], feed_forward: Callable[[Tensor], Tensor], *arguments: Any
 ) -> tuple[Tensor, Tensor]:
@@ -86,10 +91,9 @@ def run_tiled(
 
     def compute(*inputs: Any) -> tuple[Tensor, list[Tensor]]:
         rows, normed = attend(*inputs)
-        size = min(TILE_TOKENS, math.ceil(len(normed) / 2))  # so the short batch of a trial also has several tiles
         # The backward pass needs only the tiles' inputs from here. Each tile repeats its own work when its turn comes.
         of_tile = Tensor.detach if is_repeated else feed_forward
-        return rows, [run_checkpointed(of_tile, tile) for tile in torch.split(normed, size)]
+        return rows, [run_checkpointed(of_tile, tile) for tile in split_into_tiles(normed)]
 
     rows, tiles = run_checkpointed(compute, *arguments)
     is_repeated = True

@@ -7,13 +7,15 @@ sequence would be the largest array of a step.
 
 import contextlib
 import contextvars
+import inspect
 import json
 import warnings
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
 
 from model.architectures.layers.linear import Linear
 from model.architectures.wrapped.optional_kernels import PACKED_POSITIONS, choose_kernels_by_device, resets_states
@@ -25,6 +27,8 @@ from protocol.errors import DataError, is_out_of_memory, one_line
 _ROUTERS = {"gate", "router", "shared_expert_gate"}
 """Names of the layers that choose experts. They are not replaced, since int8 or an adapter would change that choice."""
 _VISION_AND_AUDIO = {"vision_config", "audio_config"}
+_CACHE_NAMES = "cache", "past_key_values", "cache_params"
+"""transformers has the first one since 5.27."""
 
 _head_inputs = contextvars.ContextVar[list[Tensor]]("head_inputs")
 
@@ -200,8 +204,20 @@ def build_network(settings: Mapping[str, Any], *, plain_layers: Collection[str] 
 
 def cache_in(output: Any) -> dict[str, Any]:
     """The options of `run_network` that continue the text of this output; empty if it has no cache."""
-    # transformers 5.27 calls it `cache`, and `in` also finds the old names there.
-    return {name: value for name, value in output.items() if name in ("cache", "past_key_values", "cache_params")}
+    return {name: value for name, value in output.items() if name in _CACHE_NAMES}  # `in output` finds old names too
+
+
+def cache_option(module: Any) -> str:
+    """The option of `run_network` that takes a cache. Raises DataError if there is none."""
+    parameters = inspect.signature(module.forward).parameters
+    if not (names := [name for name in _CACHE_NAMES if name in parameters]):
+        raise DataError("it takes no cache")
+    return names[0]
+
+
+def left_padded(rows: Sequence[Sequence[int]]) -> Tensor:
+    """The ids [B, T] of texts, with −1 before the shorter ones."""
+    return pad_sequence([*map(torch.tensor, rows)], batch_first=True, padding_value=-1, padding_side="left")
 
 
 def padding_options(is_token: Tensor, *, num_new: int) -> dict[str, Any]:

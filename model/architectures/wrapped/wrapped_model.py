@@ -13,7 +13,6 @@ from typing import Any, Self
 
 import torch
 from torch import Tensor, nn
-from torch.nn.utils.rnn import pad_sequence
 
 from model.architectures.activation_memory import MAX_BLOCKED_TOKENS
 from model.architectures.compiling import LayerCompiler
@@ -30,6 +29,7 @@ from model.architectures.wrapped.network import (
     build_network,
     cache_in,
     layers_of,
+    left_padded,
     name_of,
     padding_options,
     run_network,
@@ -39,6 +39,7 @@ from model.architectures.wrapped.network import (
 )
 from model.architectures.wrapped.optional_kernels import OptionalKernel, choose_kernels_by_device
 from model.architectures.wrapped.packing import kernel_options
+from model.architectures.wrapped.tiling import allow_tiling
 from model.architectures.wrapped.trial import check_spec
 from model.data.batch_format import one_per_row
 from model.data.batches import num_targets
@@ -62,6 +63,8 @@ class WrappedModel(nn.Module):
 
     head_rows: TokenRows | None = None
     """See `Stage`."""
+    replays_decoding = False
+    """Whether text is generated with `ReplayedRows`. `Inference` sets this for its copy on a GPU."""
 
     def __init__(self, config: TransformersSpec, *, is_shrunken: bool = False) -> None:
         super().__init__()
@@ -81,6 +84,7 @@ class WrappedModel(nn.Module):
         compiler = self.compiler if self.is_compilable else LayerCompiler()
         for layer in self.layers:
             vars(layer).update(checkpointing=False, forward=functools.partial(_forward_of_layer, layer, compiler))
+            allow_tiling(layer)
         if self.findings.runs_layer_by_layer:
             allow_stand_in(self.network)
         for experts in filter(has_experts, self.modules()):
@@ -230,7 +234,12 @@ class WrappedModel(nn.Module):
         """The logits [B, V] after the last tokens of the head's input [B, T, W]."""
         last, weight = self._without_bias(hidden[:, -1])
         logits = head_logits(last, weight, cap=self.findings.logit_cap, token_rows=self.head_rows)
-        return logits[:, : self.config.vocab_size].cpu()
+        return logits[:, : self.config.vocab_size]
+
+    def next_logits(self, ids: Tensor, **options: Any) -> Tensor:
+        """The logits [B, V] after `ids` [B, T], on the device. The `options` are those of `run_network`."""
+        ((hidden, _),) = self._run([ids], **options)
+        return self._last_logits(hidden)
 
     def reader(self, max_tokens: int) -> Callable[[list[int]], Tensor]:
         """See `Transformer.reader`. If the model has no cache, the whole text is computed in each call."""
@@ -244,7 +253,7 @@ class WrappedModel(nn.Module):
             ids = torch.tensor([tokens if cache else text], device=device)
             ((hidden, output),) = self._run([ids], use_cache=self.findings.has_cache, **cache)
             cache.update(cache_in(output) if self.findings.has_cache else {})
-            return self._last_logits(hidden)[0]
+            return self._last_logits(hidden)[0].cpu()
 
         return read
 
@@ -257,13 +266,12 @@ class WrappedModel(nn.Module):
 
         @torch.no_grad()
         def read(rows: Sequence[Sequence[int]]) -> Tensor:
-            padded = pad_sequence([*map(torch.tensor, rows)], batch_first=True, padding_value=-1, padding_side="left")
-            ids = padded.to(device)
+            ids = left_padded(rows).to(device)
             masks.append(ids >= 0)
             options = padding_options(torch.cat(masks, dim=1), num_new=ids.shape[1])
             ((hidden, output),) = self._run([ids.clamp(min=0)], **options, **cache)
             cache.update(cache_in(output))
-            return self._last_logits(hidden)
+            return self._last_logits(hidden).cpu()
 
         return read
 
