@@ -23,6 +23,7 @@ from tests.gpu.emulated.spec import GpuSpec
 from tests.gpu.gpu import Gpu
 from tests.gpu.learners import learner_on, train
 from tests.gpu.scenarios import in_own_process, on
+from tests.kills import copies_at_each_write
 from tests.node.learners.learners import learner_with
 from tests.node.pipeline.records import peer_id
 from tests.node.runs import Run, changed, tiny_run
@@ -145,6 +146,36 @@ def test_a_checkpoint_has_the_state_of_its_start_and_needs_no_spare_ram(gpu: Gpu
         assert threads == ["background" if has_ram else "compute"]
         assert (learner.state.tokens > tokens, saved.meta["tokens"]) == (has_ram, tokens)
         torch.testing.assert_close(saved.tensors, expected, rtol=0, atol=0)
+
+
+@on(GpuSpec())
+@in_own_process
+def test_a_kill_at_any_write_of_the_background_thread_leaves_a_whole_checkpoint(
+    gpu: Gpu, run: Run, tmp_path: Path
+) -> None:
+    learner, folder = threaded_learner(gpu.device, run), tmp_path / "saved"
+    checkpoints = Checkpoints(folder, facts=RunFacts(run[0].manifest), compute=learner.compute, events=recording()[0])
+    states = {}
+
+    def train_and_save(seed: int) -> None:
+        train(learner, run, seed=seed)
+        states[learner.state.tokens] = {name: t.cpu().clone() for name, t in learner.state.checkpoint()[0].items()}
+        assert learner.state.can_stage()
+        assert asyncio.run(checkpoints.save(learner.state))
+
+    with (
+        mock.patch("node.checkpoints.own_checkpoints.MAX_LOST_TRAINING_S", 0),
+        mock.patch("node.checkpoints.own_checkpoints.DAY_S", 0),
+    ):  # so each call saves, and in full
+        train_and_save(0)
+        with copies_at_each_write(folder, into=tmp_path / "killed", writer="model.formats.checkpoint") as copies:
+            train_and_save(1)
+    found = set()
+    for saved in map(load_newest, copies):
+        assert saved is not None
+        torch.testing.assert_close(saved.tensors, states[saved.meta["tokens"]], rtol=0, atol=0)
+        found.add(saved.meta["tokens"])
+    assert found == states.keys()
 
 
 @on(GpuSpec())

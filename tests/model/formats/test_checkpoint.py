@@ -2,9 +2,7 @@
 
 import contextlib
 import itertools
-import os
 import random
-import shutil
 from collections.abc import Callable
 from multiprocessing.connection import Connection
 from pathlib import Path
@@ -15,8 +13,8 @@ import pytest
 import torch
 
 from model.formats.checkpoint import LoadedCheckpoint, check_older, load_newest, save_checkpoint
-from model.formats.weights import encode_chunks
 from protocol.errors import CheckpointError, VersionError
+from tests.kills import copies_at_each_write
 from tests.net.process import FORKS
 from tests.protocol.full_disk import largest_file, set_free_bytes
 from tests.protocol.samples import flip_bit
@@ -174,39 +172,22 @@ def save_for_ever(folder: Path, start: int, finished: Connection) -> None:
         finished.send(generation)
 
 
-def test_a_kill_at_any_write_leaves_the_previous_checkpoint_or_the_new_one(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    folder, left = tmp_path / "saved", list[tuple[Path, int]]()
-    generation = 0
+def test_a_kill_at_any_write_leaves_the_previous_checkpoint_or_the_new_one(tmp_path: Path) -> None:
+    folder = tmp_path / "saved"
 
-    def killed_before(function: Callable[..., Any]) -> Callable[..., Any]:
-        def call(*arguments: Any, **options: Any) -> Any:
-            left.append((shutil.copytree(folder, tmp_path / str(len(left))), generation))
-            return function(*arguments, **options)
-
-        return call
-
-    def save() -> None:
+    def save(generation: int) -> None:
         tensors = {name: torch.full((4096,), float(generation)) for name in "abc"}
         save_checkpoint(folder, tensors, {"number": generation}, generation=generation)
 
-    save()
-    with monkeypatch.context() as patched:
-        for name in ("fsync", "replace", "unlink"):
-            patched.setattr(os, name, killed_before(getattr(os, name)))
-        each_chunk = killed_before(lambda chunk: chunk)
-        patched.setattr(
-            "model.formats.checkpoint.encode_chunks", lambda tensors: map(each_chunk, encode_chunks(tensors))
-        )
-        for generation in (1, 2, 3):  # noqa: B007  # the functions above read it
-            save()
-    assert len(left) > 20
-    for copy, number in left:
-        saved = load_newest(copy)
-        assert saved is not None
-        assert saved.meta["number"] in (number - 1, number)
-        assert all(tensor.eq(saved.meta["number"]).all() for tensor in saved.tensors.values())
+    save(0)
+    for number in (1, 2, 3):
+        with copies_at_each_write(folder, into=tmp_path / str(number), writer="model.formats.checkpoint") as copies:
+            save(number)
+        assert len(copies) > 6
+        for saved in map(load_newest, copies):
+            assert saved is not None
+            assert saved.meta["number"] in (number - 1, number)
+            assert all(tensor.eq(saved.meta["number"]).all() for tensor in saved.tensors.values())
 
 
 def kill_once(folder: Path, start: int, chance: random.Random) -> tuple[int, int]:

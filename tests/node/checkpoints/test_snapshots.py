@@ -9,11 +9,13 @@ from model.formats.quantized_weights import encode_quantized
 from model.formats.weights import decode_tensors
 from node.checkpoints.snapshots import Downloaded
 from node.learners.full_model_learner import FullModelLearner
+from protocol.blobs.store import BlobStore
 from protocol.blobs.transfer import BLOB_PROTOCOL, BlobReply, BlobRequest
 from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.wire.messages import read_message, write_message
 from protocol.wire.transport import Stream
+from tests.kills import copies_at_each_write
 from tests.node.checkpoints.scenes import among
 from tests.node.runs import Run
 from tests.node.virtual_swarm import reference
@@ -30,6 +32,26 @@ async def test_only_the_two_newest_snapshots_are_stored(run: Run, learner: FullM
         assert set(scene.nodes[0].store.blobs()) == {blob for ref in scene.snapshots.held for blob in ref.blobs}
         scene.snapshots.release()
         assert scene.nodes[0].store.blobs() == []
+
+
+@virtual
+async def test_a_kill_at_any_write_leaves_the_previous_snapshot_and_no_damaged_one(
+    run: Run, learner: FullModelLearner, tmp_path: Path
+) -> None:
+    async with among(run, learner, tmp_path, 1) as scene:
+        store = scene.nodes[0].store
+        for round in (1, 3):
+            learner.state.replica.base.mul_(1.001)
+            previous = await scene.snapshots.publish(round, may_quantize=True)
+        learner.state.replica.base.mul_(1.001)
+        with copies_at_each_write(store.root, into=tmp_path / "killed", writer="node.checkpoints.snapshots") as copies:
+            assert await scene.snapshots.publish(5, may_quantize=True)  # this also deletes the oldest one
+    assert previous
+    assert len(copies) > 20
+    for left in map(BlobStore, copies):
+        left.remove_leftovers()
+        assert {*previous.blobs} <= {*left.blobs()}
+        assert all(left.read(blob) and left.leaves(blob).blob == blob for blob in left.blobs())
 
 
 @pytest.mark.parametrize(
