@@ -11,7 +11,7 @@ The main rows train the `1m` preset on equal tokens, with the defaults.
     ours_4, ours_2, ours_1               fewer peers; `ours_1_…` are shorter
 
 The rows `gpu`, `gpu_noloco`, `gpu_diloco` and `gpu_1…` do the same with `10m` and 100M tokens, at the speed of an RTX 4090.
-They need a real GPU, and run only if `--rows` names them.
+They need a real GPU, and run only if `--rows` names them. Their text is the installed Python sources, whatever `--data` is.
 
 The other rows train a scale model on slow links. Their lone runs are `single…`, `lora_single…` and `kinds_…`.
 
@@ -80,7 +80,9 @@ def main() -> None:
     rows = {}
     for name in arguments.rows:
         row = ROWS[name].with_length(arguments.scale)
-        text = arguments.data.resolve() if arguments.data and not row.is_scale_model else row.text
+        text = (
+            arguments.data.resolve() if arguments.data and not row.is_scale_model and row.device == "cpu" else row.text
+        )
         rows[name] = replace(row, text=text, pretraining_steps=round(arguments.scale * row.pretraining_steps))
     results = Results("methods", parser, arguments, published=["--data=novels"])
     runs = {name: partial(measure_row, row, num_points=NUM_CURVE_POINTS) for name, row in rows.items()}

@@ -1,4 +1,4 @@
-"""Times `llm-node train`, alone or with a friend. Each machine is one core, and two have a slow link between them."""
+"""Times `llm-node train`, alone or with friends. Each machine is one core or a share of a GPU, and has a slow link."""
 
 import contextlib
 import os
@@ -8,7 +8,7 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import TCPServer
@@ -16,35 +16,49 @@ from socketserver import TCPServer
 from huggingface_hub import try_to_load_from_cache
 
 from tests import ROOT
+from tests.benchmarks.clock_runs import paced
 from tests.benchmarks.clock_runs.commands import Command, run_figures, wait_for_end, watch
 from tests.benchmarks.results import Figures
 from tests.net.namespaces import Namespaces, obstacle
 
 RATE_BITS_PER_S = 20_000_000
 ROUND_TRIP_S = 0.04
-_LATENCY_S = ((0.0, ROUND_TRIP_S / 2), (ROUND_TRIP_S / 2, 0.0))
+
+
+@dataclass(frozen=True, kw_only=True)
+class Cards:
+    """Simulated cards of this speed, which all compute on `device`.
+
+    Attributes:
+        slowdown: the cards and their links are this many times slower, so that the device keeps up with all of them.
+    """
+
+    device: str
+    tokens_per_s: float
+    slowdown: float = 1.0
 
 
 @dataclass(frozen=True)
 class Job:
-    """The options of `train`, the number of peers, and the folder with the code."""
+    """The options of `train`, the number of peers, and the folder with the code. Without `cards`, each peer has one core."""
 
     options: Sequence[str]
     num_peers: int = 1
     checkout: Path = ROOT
+    cards: Cards | None = None
 
 
-def missing_for(num_peers: int) -> str | None:
+def missing_for(num_peers: int, *, has_cards: bool = False) -> str | None:
     """Why this machine cannot time a run with this many peers; None if it can."""
     if not shutil.which("taskset"):
         return "this benchmark needs Linux and its command taskset"
-    if num_peers > len(os.sched_getaffinity(0)):
+    if not has_cards and num_peers > len(os.sched_getaffinity(0)):
         return "two peers need two cores"
     return obstacle(with_latency=True) if num_peers > 1 else None
 
 
 def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figures]]:
-    """Each job's name and figures. A pair has two cores, and lone runs go two at a time.
+    """Each job's name and figures. A pair has two cores, and lone runs go two at a time. Cards have the whole machine.
 
     No run is timed while the caller has a result. The logs are in `folder/NAME`, and the export in `folder/NAME/model`.
     """
@@ -54,10 +68,10 @@ def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figu
         (folder / name).mkdir(parents=True)
         print(f"{name} starts", flush=True)
         options = [*jobs[name].options, f"--output={folder / name / 'model'}"]
-        return _time_run(options, cores=cores, checkout=jobs[name].checkout, logs=folder / name)
+        return _time_run(replace(jobs[name], options=options), cores=cores, logs=folder / name)
 
     cores = sorted(os.sched_getaffinity(0))[:2]
-    lone = [name for name, job in jobs.items() if job.num_peers == 1]
+    lone = [name for name, job in jobs.items() if job.num_peers == 1 and not job.cards]
     groups = [{name: cores} for name in jobs if name not in lone]
     for first in range(0, len(lone), len(cores)):
         groups.append({name: [core] for name, core in zip(lone[first:], cores, strict=False)})
@@ -67,40 +81,69 @@ def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figu
         yield from ((name, figures.result()) for name, figures in timed.items())
 
 
-def _time_run(options: Sequence[str], *, cores: Sequence[int], checkout: Path, logs: Path) -> Figures:
-    """Run `train` with these options and the code in `checkout`. With two cores, a friend joins when the link is printed.
+def _time_run(job: Job, *, cores: Sequence[int], logs: Path) -> Figures:
+    """Run `train`. Its friends join when the link is printed.
 
     The output and the events of all nodes are copied to the folder `logs`, also if the run fails.
     """
+    cards = job.cards
+    slowdown = cards.slowdown if cards else 1.0
     with tempfile.TemporaryDirectory(prefix="clock-") as place:
         folder = Path(place)
         with contextlib.ExitStack() as stack:
             stack.callback(_copy_logs, folder, logs)
-            network = None
-            if len(cores) > 1:
-                network = stack.enter_context(Namespaces([RATE_BITS_PER_S] * 2, latency_s=_LATENCY_S))
+            network = stack.enter_context(_links(job.num_peers, slowdown)) if job.num_peers > 1 else None
 
             def start(index: int, arguments: list[str], *variables: str) -> Command:
                 host = network.hosts[index] if network else "127.0.0.1"
-                inside = network.inside(index) if network else ()
-                prefix = [*inside, "taskset", "-c", str(cores[index]), "env", f"PYTHONPATH={checkout}", *variables]
                 arguments += ["--threads=1", f"--listen=/ip4/{host}/tcp/0", "--no-port-mapping"]
-                name = "friend" if index else "organiser"
-                return stack.enter_context(Command(name, arguments, folder=folder, prefix=prefix))
+                prefix = [*(network.inside(index) if network else ()), "env", f"PYTHONPATH={job.checkout}", *variables]
+                if cards:
+                    arguments.append(f"--device={cards.device}")
+                    prefix.append(f"{paced.VARIABLE}={cards.tokens_per_s / slowdown}")
+                else:
+                    prefix += "taskset", "-c", str(cores[index])
+                name = {0: "organiser", 1: "friend"}.get(index, f"friend{index}")
+                module = paced.__name__ if cards else "llm_node"
+                return stack.enter_context(Command(name, arguments, folder=folder, prefix=prefix, module=module))
 
+            options = [*job.options, *[f"--set=sync.uplink_mbit={RATE_BITS_PER_S / slowdown / 1e6}"] * (slowdown != 1)]
             peers = [start(0, ["train", "--share-secrets", *options, "--http=127.0.0.1:0"], "HF_HUB_OFFLINE=1")]
             link = peers[0].wait_for_link()
-            if network:
-                hub = stack.enter_context(_hub_for_cache(network, index=1))
-                peers.append(start(1, ["join", f"--peer={link}", "--events"], "HF_HUB_OFFLINE=0", f"HF_ENDPOINT={hub}"))
+            for index in range(1, job.num_peers):
+                assert network is not None
+                hub = stack.enter_context(_hub_for_cache(network, index=index))
+                joining = ["join", f"--peer={link}", "--events"]
+                peers.append(start(index, joining, "HF_HUB_OFFLINE=0", f"HF_ENDPOINT={hub}"))
             watch(peers)
             ended_s = time.time()
             peers[0].finish()
             wait_for_end(peers)
-            peers[-1].output()
+            for peer in peers:
+                peer.output()
         if any(peer.events("hub_failed") for peer in peers):
             raise SystemExit(f"the friend could not use the cached base model; see {logs}")
-        return _figures(peers, ended_s=ended_s)
+        figures = _figures(peers, ended_s=ended_s)
+        return figures | _card_figures(peers, cards, measured_s=figures["seconds"]) if cards else figures
+
+
+def _links(num_hosts: int, slowdown: float) -> Namespaces:
+    hosts = range(num_hosts)
+    latency_s = [[slowdown * ROUND_TRIP_S / 2 * (host != other) for other in hosts] for host in hosts]
+    return Namespaces([round(RATE_BITS_PER_S / slowdown)] * num_hosts, latency_s=latency_s)
+
+
+def _card_figures(peers: Sequence[Command], cards: Cards, *, measured_s: float) -> Figures:
+    """The time without the slowdown, and whether the device has kept up."""
+    run = run_figures(peers)
+    summaries = [summary for peer in peers for summary in peer.events("summary")]
+    training_s = sum(summary["time_s"]["gradients"] + summary["time_s"]["optimizer"] for summary in summaries)
+    speed = sum(summary["tokens"] for summary in summaries) / training_s
+    return {
+        "seconds": round(measured_s - run["clock_s"] * (1 - 1 / cards.slowdown), 1),
+        "measured_s": measured_s,
+        "of_card_speed": round(speed * cards.slowdown / cards.tokens_per_s, 2),
+    }
 
 
 def _figures(peers: Sequence[Command], *, ended_s: float) -> Figures:
@@ -138,7 +181,8 @@ def _figures(peers: Sequence[Command], *, ended_s: float) -> Figures:
 def _copy_logs(folder: Path, target: Path) -> None:
     for path in folder.glob("*.log"):
         shutil.copy(path, target)
-    for name, home in {"organiser": "organiser/runs/*/peer", "bootstrap": "organiser", "friend": "friend"}.items():
+    friends = {home.name: home.name for home in folder.glob("friend*/")}
+    for name, home in {"organiser": "organiser/runs/*/peer", "bootstrap": "organiser", **friends}.items():
         for path in folder.glob(f"{home}/runs/*/events.jsonl"):
             shutil.copy(path, target / f"{name}.events.jsonl")
 
