@@ -163,7 +163,7 @@ def _continue_replayed_row(
     for _ in range(max_tokens):
         if len(text) > context:
             text = text[-max(1, context // 2) :]
-        ((token, _),) = reader.read([text], [choice.draw(source)])
+        ((token, _),) = reader.read([text], {0: choice.draw(source)})
         text.append(token)
         yield token
 
@@ -261,7 +261,7 @@ class _Texts:
 
     def write_padded(self, model: WrappedModel) -> None:
         """Each text has a row. A finished one repeats its last token, because not every kind of cache can drop a row."""
-        read: Callable[[list[list[int]], list[int]], list[list[int]]]
+        read: Callable[[list[list[int]], dict[int, int]], list[list[int]]]
         if model.replays_decoding:
             read = ReplayedRows(model, self.choice, max_tokens=max(map(len, self.prompts)) + self.max_tokens).read
         else:
@@ -269,18 +269,19 @@ class _Texts:
         rows = [[*prompt] for prompt in self.prompts]
         unfinished = [*range(len(rows))]
         while unfinished and self._has_time():
-            chosen = read(rows, [*map(self.choice.draw, self._sources)])
-            self.tied.update(text for text in unfinished if chosen[text][1])
-            unfinished = [text for text in unfinished if self._add(text, chosen[text][0])]
+            draws = {text: self.choice.draw(self._sources[text]) for text in unfinished}
+            chosen = dict(zip(unfinished, read(rows, draws), strict=True))
+            self.tied.update(text for text, (_, is_tied) in chosen.items() if is_tied)
+            unfinished = [text for text, (token, _) in chosen.items() if self._add(text, token)]
             for row, tokens in zip(rows, self.written, strict=True):
                 row.append(tokens[-1])
 
     def _read_rows_plainly(
-        self, read: Callable[[list[list[int]]], Tensor], rows: list[list[int]], draws: list[int]
+        self, read: Callable[[list[list[int]]], Tensor], rows: list[list[int]], draws: dict[int, int]
     ) -> list[list[int]]:
         """Like `ReplayedRows.read`."""
         logits = read([row[-1:] for row in rows] if any(self.written) else rows)
-        return [self.choice.on_host(*pair) for pair in zip(logits, draws, strict=True)]
+        return [self.choice.on_host(logits[text], draw) for text, draw in draws.items()]
 
     def write_one_by_one(self, model: LanguageModel) -> None:
         for text, prompt in enumerate(self.prompts):

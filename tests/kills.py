@@ -25,8 +25,9 @@ def copies_at_each_write(folder: Path, *, into: Path, writer: str) -> Iterator[l
         return call
 
     each_chunk = after_copy(lambda chunk: chunk)
+    writes: dict[str, Any] = {name: after_copy(getattr(os, name)) for name in ("fsync", "replace", "unlink")}
     with (
-        mock.patch.multiple(os, **{name: after_copy(getattr(os, name)) for name in ("fsync", "replace", "unlink")}),
+        mock.patch.multiple(os, **writes),
         mock.patch(f"{writer}.encode_chunks", lambda tensors: map(each_chunk, encode_chunks(tensors))),
     ):
         yield copies

@@ -32,7 +32,7 @@ from model.formats.model_folder import check_cached
 from model.formats.pretrained_tensors import Downloader, PretrainedTensors, SourceFile
 from model.formats.weights import Buffer, decode_tensors
 from model.hardware.mapped_memory import map_file
-from model.training.early_upload import EarlyUpload
+from model.training.early_upload import EarlyUpload, is_uploaded_early
 from model.training.initial_model import on_meta_device
 from model.training.weight_files import note_finite
 from node.units import size
@@ -41,8 +41,6 @@ from protocol.errors import UserError
 from protocol.identity import BlobId
 from protocol.run.manifest import MAX_UNQUANTIZED_LAYERS, Dtype, Manifest
 from protocol.version import STORED_FORMAT
-
-_CPU = torch.device("cpu")
 
 
 class _Note(BaseModel):
@@ -68,7 +66,7 @@ class BaseWeights:
         folder: Path,
         store: BlobStore,
         progress: Progress,
-        upload_to: torch.device = _CPU,
+        upload_to: torch.device | None = None,
     ) -> None:
         self._draft = draft
         self._model = model
@@ -76,7 +74,7 @@ class BaseWeights:
         self._store = store
         self._progress = progress
         self._is_frozen = draft.inner.lora_rank > 0
-        self._upload = EarlyUpload(upload_to if self._is_frozen and not draft.stages else _CPU)
+        self._upload = EarlyUpload(upload_to if is_uploaded_early(draft) else None)
         self._report = ReadReport()
         self._blobs: dict[int, BlobId] = {}
         self._has_stopped = threading.Event()
@@ -122,12 +120,13 @@ class BaseWeights:
                 note = _Note.model_validate_json(path.read_bytes())
                 if note.is_frozen in (None, self._is_frozen):
                     report.done_bytes += self._store.checked_path(BlobId(path.stem)).stat().st_size
-                    self._add(note.number, BlobId(path.stem))
+                    self._add(note.number, BlobId(path.stem), num_files=note.num_files)
         return note
 
-    def _add(self, number: int, blob: BlobId) -> None:
+    def _add(self, number: int, blob: BlobId, *, num_files: int) -> None:
         self._blobs[number] = blob
-        self._upload.add(decode_tensors(map_file(self._store.path(blob))))
+        if not (self._draft.transformers and number == num_files - 1):  # that file has its vision and audio parts
+            self._upload.add(decode_tensors(map_file(self._store.path(blob))))
 
     def _convert(self, key: str) -> Dtype:
         scratch = self._store.root / f"download-{key}"
@@ -170,7 +169,7 @@ class BaseWeights:
             blob = self._store.put_chunks(chunks if any(remote_bytes) else self._count_progress(chunks, "Converting"))
             self._store.partial_path(blob).unlink(missing_ok=True)  # a damaged copy
             note_finite(blob)
-            self._add(number, blob)
+            self._add(number, blob, num_files=len(plan))
             differs = any(tensors.is_fp32(name) or tensors.is_4_bit(name) for name in file.sources)
             is_frozen = self._is_frozen if differs else None
             notes.append(_Note(number=number, num_files=len(plan), dtype=dtype, is_frozen=is_frozen))

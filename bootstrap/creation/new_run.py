@@ -76,7 +76,7 @@ from model.formats.pretrained_files import PretrainedFiles
 from model.formats.pretrained_tokenizer import read_adapter_tokenizer, read_tokenizer
 from model.formats.wrapped_import import random_files, read_spec
 from model.training.weight_files import stored_tensors
-from node.computing.device_choice import device_for_kept_weights
+from node.computing.device_choice import gpu_for_early_upload
 from node.storage.home import Home
 from node.storage.layout import base_path_file, job_file
 from protocol.blobs.store import BlobStore
@@ -123,7 +123,7 @@ def make_run(
         private: folder for a second held-out set, which stays on this machine (see `private_text_file`).
         home: has the runs that have trained the model before, if it is one of our exports.
         check_draft: can refuse the run before any weights are downloaded.
-        device: runs the initial model, for `keep_skills`. In `keeping_weights_on_gpu`, it also gets a frozen base.
+        device: runs the initial model, for `keep_skills`. See also `gpu_for_early_upload`.
 
     Raises:
         UserError: unknown or unusable model, unusable data, or settings that contradict each other.
@@ -189,7 +189,7 @@ def make_run(
                 folder=weights,
                 store=store,
                 progress=data.progress,
-                upload_to=device_for_kept_weights(device),
+                upload_to=gpu_for_early_upload(device),
             ).store()
             draft = _with_pretrained(_with_files(draft, blobs, store), dtype=dtype)
             files = PretrainedFiles.read(weights)

@@ -137,7 +137,7 @@ def export_and_check(
         try:
             names, check = export.write_if_unchanged(replace(options, dtype=dtype))
         except NeedsFloat32Error as reason:
-            KEPT_WEIGHTS.release(spare=frozen_matrices(trained.model))  # a kept weight holds its deleted file's space
+            KEPT_WEIGHTS.release(keep=frozen_matrices(trained.model))  # a kept weight holds its deleted file's space
             say(f"The export gets float32, because {printable(str(reason))}.")
         else:
             say(f"The export has {dtype} like its base, because that keeps its loss and score.")

@@ -55,16 +55,17 @@ class KeptWeights:
                 self._copies[_key(stored)] = _Copy(stored.detach(), on_gpu.detach())
 
     def take(self, stored: Tensor, device: torch.device, dtype: torch.dtype) -> Tensor:
-        """Remove the tensor's copy. Returns that if it is on `device`, and exact or rounded to `dtype`; otherwise `stored`."""
+        """Remove the tensor's copy, and return it if it is on `device` and has the stored dtype or `dtype`.
+        Otherwise return `stored`."""
         with self._lock:
             copy = self._copies.pop(_key(stored), None)
         if copy is None or copy.on_gpu.device != device or copy.on_gpu.dtype not in (stored.dtype, dtype):
             return stored
         return copy.on_gpu
 
-    def release(self, *, spare: Iterable[Tensor] = ()) -> bool:
-        """Delete all copies but those of the `spare` tensors; returns whether there were any."""
-        keys = {*map(_key, spare)}
+    def release(self, *, keep: Iterable[Tensor] = ()) -> bool:
+        """Delete all copies but those of the tensors in `keep`; returns whether there were any."""
+        keys = {*map(_key, keep)}
         with self._lock:
             num_before = len(self._copies)
             self._copies = {key: copy for key, copy in self._copies.items() if key in keys}
@@ -94,6 +95,6 @@ def _key(tensor: Tensor) -> Hashable:
 
 
 KEPT_WEIGHTS = KeptWeights()
-"""Those of this process, because all its models share the GPU's memory."""
+"""There is one for the process, because all its models share the GPU's memory."""
 NO_KEPT_WEIGHTS = KeptWeights()
 """Always empty. It is for the small models of trials, which must neither add nor release any."""

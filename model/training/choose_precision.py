@@ -8,6 +8,7 @@ precision. Graphs and compiled layers are checked last. kernels/checks.py runs a
 import functools
 import importlib.util
 import logging
+import threading
 from collections.abc import Callable
 from dataclasses import replace
 
@@ -46,24 +47,29 @@ _KERNEL_CHECK_TOKENS = 160
 """Linear attention works on chunks of 64 tokens, so this has two full chunks and a partial one."""
 
 
-_without_triton: set[torch.device] = set()
+_is_triton_refused = threading.Event()
 
 
-def refuse_triton(device: torch.device) -> None:
-    """Let `allow_triton` do nothing from now on, because the user wants no compiling."""
-    _without_triton.add(device)
+def refuse_triton() -> None:
+    """Let `allow_triton` do nothing in this process, because the user wants no compiling."""
+    _is_triton_refused.set()
 
 
-def allow_triton(device: torch.device) -> None:
-    """Let this process use the kernels of kernels/gpu on a device, if Triton can compile for it. Otherwise this warns."""
+def allow_triton(device: torch.device, *, is_training: bool = True) -> None:
+    """Let this process use the kernels of kernels/gpu on a device, if Triton can compile for it. Otherwise this warns.
+
+    Args:
+        is_training: whether the warning may advise an option of `train` and `join`.
+    """
 
     def check() -> str:
         example = adamw.example(torch.empty(0), 1e-8)
         return "" if adamw.error(adamw.versions[0], example, device) < 0.01 else "its results are wrong"
 
-    if device.type in ("cuda", "xpu") and device not in _without_triton and importlib.util.find_spec("triton"):
+    if device.type in ("cuda", "xpu") and not _is_triton_refused.is_set() and importlib.util.find_spec("triton"):
         use_private_compile_cache()
-        consequence = f"compiling failed ({{problem}}), so the GPU is slower; {compile_remedy(device)}"
+        remedy = compile_remedy(device) if is_training else "see `llm-node doctor`"
+        consequence = f"compiling failed ({{problem}}), so the GPU is slower; {remedy}"
         if not find_problem("Triton", device, check, consequence=consequence):
             triton_devices.add(device)
 

@@ -18,7 +18,7 @@ _LONG_PROMPT_TOKENS = 70
 """This exceeds a small model's sliding window."""
 _CHOICE = TokenChoice(temperature=0.01, top_p=0.9)
 
-_Read = Callable[[list[list[int]], list[int]], list[list[int]]]
+_Read = Callable[[list[list[int]], dict[int, int]], list[list[int]]]
 """Gets the texts so far and a draw for each, and returns their rows of `_token_and_logits`."""
 
 
@@ -34,7 +34,7 @@ def decoding_problem(model: LanguageModel, *, plain: LanguageModel, precision: P
             expected = torch.stack([plain.reader(len(text))(text) for step in steps for text in step])
         with precision.autocast(model.device):
             read, graphs = _replayed(model, lengths)
-            rows = [row for step, own in zip(steps, draws, strict=True) for row in read(step, own)]
+            rows = [row for step, own in zip(steps, draws, strict=True) for row in read(step, dict(enumerate(own)))]
         graphs.release()
         chosen, logits = torch.tensor(rows).tensor_split([1], dim=1)
         if graphs.failure:
@@ -60,7 +60,7 @@ def _replayed(model: LanguageModel, lengths: list[int]) -> tuple[_Read, Graphs]:
         model, _token_and_logits, num_texts=count, num_prompt_tokens=sum(lengths), num_new_tokens=count * _NUM_STEPS
     )
 
-    def read(texts: list[list[int]], draws: list[int]) -> list[list[int]]:
+    def read(texts: list[list[int]], draws: dict[int, int]) -> list[list[int]]:
         is_prompt = len(texts[0]) == lengths[0]
         tokens = []
         wanted = {}

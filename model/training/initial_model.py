@@ -145,7 +145,7 @@ def apply_recipe(model: ModelPart, recipe: Recipe, kept: KeptWeights = NO_KEPT_W
     Of the `kept` weights, only those of this model remain.
     """
     num_streamed = recipe.optimizations.num_streamed_layers
-    kept.release(spare=resident_matrices(model, num_streamed))
+    kept.release(keep=resident_matrices(model, num_streamed))
     if recipe.optimizations.checkpointing:
         enable_activation_checkpointing(model)
     if recipe.optimizations.tiling:

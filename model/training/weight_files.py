@@ -51,10 +51,10 @@ class WeightFiles:
         else:
             self._files = [files[number] for number in sorted({*map(file_number, self._parameters)})]
 
-    def check(self, device: torch.device) -> Generator[float]:
+    def check(self, *, upload_to: torch.device | None) -> Generator[float]:
         """Do the slow part of `load` file by file, and meanwhile upload the checked ones (early_upload.py).
         Yields the fraction that is done."""
-        with EarlyUpload(device) as upload:
+        with EarlyUpload(upload_to) as upload:
             for number, file in enumerate(self._files):
                 yield number / len(self._files)
                 upload.add(self._tensors(file))

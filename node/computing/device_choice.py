@@ -175,10 +175,13 @@ def keeping_weights_on_gpu() -> Iterator[None]:
                 release_kept_weights()
 
 
-def device_for_kept_weights(name: str) -> torch.device:
-    """The GPU that `--device` stands for. It is the CPU if weights are not kept, or if several GPUs would train."""
-    devices = all_devices(usable_device(name) if KEPT_WEIGHTS.is_keeping else "cpu")
-    return devices[0] if len(devices) == 1 else torch.device("cpu")
+def gpu_for_early_upload(name: str) -> torch.device | None:
+    """The GPU to which a new run uploads its base, for this `--device`. There is none outside `keeping_weights_on_gpu`, or
+    if several GPUs would train."""
+    if not KEPT_WEIGHTS.is_keeping:
+        return None
+    first, *others = all_devices(usable_device(name))
+    return None if others or is_cpu(first) else first
 
 
 def release_kept_weights() -> None:
@@ -230,6 +233,7 @@ class Inference:
 
     def stream[T](self, work: Callable[[LanguageModel], Iterator[T]], *, num_tokens: int) -> Iterator[T]:
         """Like `InferenceDevice.stream`, but the generator `work` gets the model. That stays on the GPU for the next call.
+        The work begins again after an overflow in fp16, or if the kept weights of other models have left too little memory.
 
         Args:
             num_tokens: of the largest batch, or of all prompts and generated texts in one cache.
@@ -239,10 +243,11 @@ class Inference:
             try:
                 yield from self._attempt(work, device, num_tokens)
                 return
-            except (FloatingPointError, DataError) as error:
-                if not isinstance(_unwrap(error), FloatingPointError):
+            except (FloatingPointError, DataError, RuntimeError) as error:
+                if isinstance(_unwrap(error), FloatingPointError):
+                    self.needs_fp32 = True
+                elif not (is_out_of_memory(error) and KEPT_WEIGHTS.release(keep=frozen_matrices(self.model))):
                     raise
-            self.needs_fp32 = True
             release_freed_memory()
             yield from self._attempt(work, device, num_tokens)
 
@@ -295,7 +300,7 @@ class Inference:
         if not has_graphs(gpu):
             return False
         if not self.device.is_shared and any(map(has_experts, self.model.modules())):
-            allow_triton(gpu)  # without its kernel, each layer of experts waits for the GPU
+            allow_triton(gpu, is_training=False)  # without its kernel, each layer of experts waits for the GPU
         trial = RecipeTrial.of_run(self.manifest, gpu)
         name = "decoding", trial.model, trial.lora_rank, trial.base_bits, precision, gpu in triton_devices
         consequence = f"generating with graphs fails on {gpu} ({{problem}}), so slower code replaces it"
@@ -313,17 +318,17 @@ class Inference:
         needed_bytes = functools.partial(estimate.inference_bytes, num_tokens=num_tokens, generates=self.generates)
         free_bytes = free_on(gpu, free_memory_bytes())
         kept_bytes = KEPT_WEIGHTS.size_bytes(gpu)
-        foreign_bytes = KEPT_WEIGHTS.size_bytes(gpu, without=frozen_matrices(model))
+        other_models_bytes = KEPT_WEIGHTS.size_bytes(gpu, without=frozen_matrices(model))
         if self._copy is not None:  # its kept weights have been counted
-            free_bytes += gpu_bytes(model, self._copy.num_streamed) - (kept_bytes - foreign_bytes)
+            free_bytes += gpu_bytes(model, self._copy.num_streamed) - (kept_bytes - other_models_bytes)
         if self.device.is_shared:  # what the peer already has is unknown here, so it counts twice
             free_bytes -= unconstrained_bytes(replace(estimate, precision=likely_precision(gpu)))
         numbers = range(len(model.layers))
         num_streamed = bisect.bisect(
             numbers, False, key=lambda number: needed_bytes(model, num_streamed=number) <= free_bytes
         )
-        if needed_bytes(model, num_streamed=0) + foreign_bytes > _MAX_FRACTION_WITH_KEPT * free_bytes:
-            KEPT_WEIGHTS.release(spare=resident_matrices(model, num_streamed))
+        if needed_bytes(model, num_streamed=0) + other_models_bytes > _MAX_FRACTION_WITH_KEPT * free_bytes:
+            KEPT_WEIGHTS.release(keep=resident_matrices(model, num_streamed))
         return num_streamed
 
 

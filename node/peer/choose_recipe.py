@@ -13,7 +13,6 @@ from model.training.choose_precision import (
     checked_recipe,
     choose_precision,
     pays_to_compile,
-    refuse_triton,
     replay_problem,
 )
 from model.training.memory_estimate import MemoryEstimate
@@ -45,7 +44,7 @@ def choose_recipe(options: PeerOptions, estimate: MemoryEstimate, work_left: Wor
     recipe = checked_recipe(trial, fastest, lambda precision: _plan(options, in_precision(precision)))
     warn_of_optimizations(options, recipe.optimizations)
     num_devices = estimate.num_ranks if isinstance(estimate, ClusterEstimate) else 1
-    # The compiler would decide by itself which tiles it keeps.
+    # Compiled code could keep the activations of all tiles, and so exceed the memory estimate.
     compiles = options.compiles and not is_cpu(trial.device) and not recipe.optimizations.tiling
     return replace(
         recipe,
@@ -85,8 +84,6 @@ def measure_precision(options: PeerOptions, estimate: MemoryEstimate) -> tuple[R
     select_device(trial.device)
     if options.compiles:
         allow_triton(trial.device)
-    else:
-        refuse_triton(trial.device)
     return trial, choose_precision(trial, options.precision)
 
 

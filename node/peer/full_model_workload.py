@@ -104,7 +104,8 @@ class FullModelWorkload(LanguageModelWorkload):
         if not manifest.inner.lora_rank or self._options.cluster is not None:
             return
         shapes = await session.compute.run(model_shapes, manifest, None)
-        fractions = WeightFiles(shapes, manifest, session.node.store).check(recipe.device)
+        upload_to = None if recipe.optimizations.num_streamed_layers else recipe.device
+        fractions = WeightFiles(shapes, manifest, session.node.store).check(upload_to=upload_to)
         fraction = 0.0
         while fraction < 1.0:
             fraction = await session.compute.run(fractions.__next__)
@@ -176,7 +177,7 @@ class FullModelWorkload(LanguageModelWorkload):
         if self._options.cluster is not None:
             await self._session.compute.run(self._options.cluster.unload)
 
-    async def free_gpu(self) -> None:
+    async def on_pause(self) -> None:
         if KEPT_WEIGHTS.is_keeping:
             await self._session.compute.run(release_kept_weights)
 

@@ -87,7 +87,7 @@ class Pausing:
                 lifecycle.advance(Trigger.QUOTA_USED)
                 break
             if pause != shown:
-                await self._workload.free_gpu()
+                await self._workload.on_pause()
                 events.info("paused", f"Paused: {pause.sentence}", reason=pause.reason)
                 shown = pause
             await self._session.run.facts.changes.wait()  # free memory is measured again after a heartbeat

@@ -71,7 +71,7 @@ class Workload:
     async def release(self) -> None:
         """Forget the newest learner, so that its memory is free."""
 
-    async def free_gpu(self) -> None:
+    async def on_pause(self) -> None:
         """A pause has begun, perhaps before the first learner. The owner may need the GPU."""
 
     async def finish(self) -> None:

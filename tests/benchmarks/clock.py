@@ -8,8 +8,9 @@ The runs train `1m` on 4M tokens of `--data`. The row `friend` of the benchmark 
 
 The rows `gpu_one`, `gpu_shorter` and `gpu_eight` need a real GPU, and run only if `--rows` names them. They train `10m` on 100M
 tokens of the installed Python sources. All peers share `--device`, and each is paced to the speed of an RTX 4090
-(clock_runs/paced.py). So that one GPU keeps up with eight, the cards and the links are `--slowdown` times slower, and
-`seconds` counts the time from the first step to the last as that many times shorter. The rest counts as measured.
+(clock_runs/paced.py). So that one GPU keeps up with eight, the GPUs and the links are `--slowdown` times slower, and
+`seconds` counts the organiser's steps as that many times shorter. All else counts as measured. But work that runs beside
+the steps has more time to hide, so only `--slowdown 1` is exact.
 
 The logs stay in build/clock. The last line is one JSON object, in which each of `rows` has
 
@@ -25,7 +26,7 @@ The logs stay in build/clock. The last line is one JSON object, in which each of
 The rows `gpu…` also have
 
     measured_s                `seconds` with the slowdown
-    of_card_speed             the speed of the steps, as a fraction of the simulated one; below 0.9, raise `--slowdown`
+    of_gpu_speed              the speed of the steps, as a fraction of the simulated one; below 0.9, raise `--slowdown`
 
 Rows with several peers also have
 
@@ -49,7 +50,7 @@ from pathlib import Path
 from model.hardware.devices import best_device, cpu_description
 from tests import ROOT
 from tests.benchmarks.clock_runs.losses import judge_text, read_passages
-from tests.benchmarks.clock_runs.machines import Cards, Job, missing_for, time_runs
+from tests.benchmarks.clock_runs.machines import Job, PacedGpus, missing_for, time_runs
 from tests.benchmarks.clock_runs.speedup import seconds_for, speedup_at_same_loss
 from tests.benchmarks.harness import arguments_for, finish
 from tests.benchmarks.methods_runs.rows import GPU_TOKENS, RTX_4090_TOKENS_PER_S
@@ -67,27 +68,27 @@ class TimedRun:
     num_peers: int = 1
     length: float = 1.0
     baseline: Path | None = None
-    has_cards: bool = False
+    has_gpus: bool = False
 
     @property
     def lone_rows(self) -> list[str]:
         """The rows that this one is compared with."""
         is_compared = self.num_peers > 1 or self.baseline is not None
-        kind = "gpu" if self.has_cards else "scratch"
+        kind = "gpu" if self.has_gpus else "scratch"
         return [f"{kind}_one", f"{kind}_shorter"] if is_compared else []
 
 
 CPU_ROWS = {"scratch_one": TimedRun(), "scratch_shorter": TimedRun(length=0.6), "scratch_two": TimedRun(num_peers=2)}
 ROWS = CPU_ROWS | {
-    "gpu_one": TimedRun(has_cards=True),
-    "gpu_shorter": TimedRun(length=0.5, has_cards=True),
-    "gpu_eight": TimedRun(num_peers=8, has_cards=True),
+    "gpu_one": TimedRun(has_gpus=True),
+    "gpu_shorter": TimedRun(length=0.5, has_gpus=True),
+    "gpu_eight": TimedRun(num_peers=8, has_gpus=True),
 }
 
 
 def measure(runs: dict[str, TimedRun], results: Results, *, arguments: argparse.Namespace) -> None:
     """Train with the real commands. Models are judged while no run is timed."""
-    cards = Cards(device=arguments.device, tokens_per_s=RTX_4090_TOKENS_PER_S, slowdown=arguments.slowdown)
+    gpus = PacedGpus(device=arguments.device, tokens_per_s=RTX_4090_TOKENS_PER_S, slowdown=arguments.slowdown)
 
     @functools.cache
     def written(kind: str) -> Path:
@@ -95,13 +96,13 @@ def measure(runs: dict[str, TimedRun], results: Results, *, arguments: argparse.
         return write_text(FOLDER / kind, short_documents(kind))
 
     def data_of(run: TimedRun) -> Path:
-        return written(PACKAGES) if run.has_cards else Path(arguments.data or written("python")).resolve()
+        return written(PACKAGES) if run.has_gpus else Path(arguments.data or written("python")).resolve()
 
     def job(run: TimedRun) -> Job:
-        model, tokens = ("10m", GPU_TOKENS) if run.has_cards else ("1m", SCRATCH_TOKENS)
+        model, tokens = ("10m", GPU_TOKENS) if run.has_gpus else ("1m", SCRATCH_TOKENS)
         options = [f"--data={data_of(run) / 'train'}", f"--heldout={data_of(run) / 'heldout'}"]
         options += [f"--model={model}", f"--tokens={round(run.length * arguments.scale * tokens)}"]
-        return Job(options, run.num_peers, checkout=run.baseline or ROOT, cards=cards if run.has_cards else None)
+        return Job(options, run.num_peers, checkout=run.baseline or ROOT, gpus=gpus if run.has_gpus else None)
 
     for name, figures in time_runs({name: job(run) for name, run in runs.items()}, FOLDER):
         passages = read_passages(data_of(runs[name]) / "heldout")
@@ -123,13 +124,13 @@ def _parse_arguments(parser: argparse.ArgumentParser) -> argparse.Namespace:
     parser.add_argument("--rows", nargs="+", choices=list(ROWS), default=list(CPU_ROWS))
     parser.add_argument("--scale", type=float, default=1.0, help="factor for the length of all runs")
     parser.add_argument("--baseline", type=Path, help="also run scratch_one with this checkout; build its C code first")
-    parser.add_argument("--device", default="cuda", help="computes for all cards of the rows gpu…")
-    parser.add_argument("--slowdown", type=float, default=4.0, help="of the cards and the links in the rows gpu…")
+    parser.add_argument("--device", default="cuda", help="computes for all simulated GPUs of the rows gpu…")
+    parser.add_argument("--slowdown", type=float, default=4.0, help="of the GPUs and the links in the rows gpu…")
     arguments = parser.parse_args()
     for run in map(ROWS.__getitem__, arguments.rows):
-        if reason := missing_for(run.num_peers, has_cards=run.has_cards):
+        if reason := missing_for(run.num_peers):
             parser.error(reason)
-        if run.has_cards and best_device() == "cpu" != arguments.device:
+        if run.has_gpus and best_device() == "cpu" != arguments.device:
             parser.error("the rows gpu… need a GPU, and torch finds none")
     if (data := arguments.data) and not ((data / "train").is_dir() and read_passages(data / "heldout")):
         parser.error(f"{data} must contain the folders train and heldout, with text in .txt or .jsonl files")

@@ -11,6 +11,8 @@ from unittest import mock
 import pytest
 import torch
 
+from llm_node.cli.whole_run import train
+from model.architectures.language_model import LanguageModel
 from model.architectures.layers.precision import Precision
 from model.architectures.streaming import frozen_matrices
 from model.hardware.devices import free_on
@@ -37,7 +39,7 @@ pytestmark = pytest.mark.slow
 
 def check_files(run: Run, gpu: Gpu) -> Iterable[float]:
     manifest = run[0].manifest
-    return WeightFiles(model_shapes(manifest, None), manifest, run[1]).check(gpu.device)
+    return WeightFiles(model_shapes(manifest, None), manifest, run[1]).check(upload_to=gpu.device)
 
 
 def base_of(run: Run) -> set[torch.Tensor]:
@@ -131,3 +133,36 @@ def test_the_weights_of_another_model_stay_only_if_there_is_room(gpu: Gpu, tmp_p
                 assert found == pytest.approx(float(inference.model.loss(TOKENS)), abs=1e-5)
         assert uploads.counts() == {num_uploads}
         assert gpu.meter.allocated_bytes == 0
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_running_out_of_memory_beside_another_model_releases_that_and_stays_on_the_gpu(
+    gpu: Gpu, tmp_path: Path
+) -> None:
+    signed, store = run_from(tmp_path, inner__lora_rank=4)
+    model = mapped_initial_model(signed.manifest, store)
+    inference = Inference(signed.manifest, model, InferenceDevice(gpu.kind), needs_fp32=True)
+    other = torch.zeros(4, 4)
+
+    def work(model: LanguageModel) -> str:
+        if KEPT_WEIGHTS.size_bytes(gpu.device, without=frozen_matrices(inference.model)):
+            raise torch.OutOfMemoryError("out of memory")
+        return model.device.type
+
+    with keeping_weights_on_gpu():
+        KEPT_WEIGHTS.upload(other, gpu.device)
+        assert inference.run(work, num_tokens=16) == gpu.kind
+
+
+@on(GpuSpec(), real=False)
+@in_own_process
+def test_a_new_run_keeps_only_a_frozen_base_that_leaves_room_for_the_trials(gpu: Gpu, tmp_path: Path) -> None:
+    for rank, foreign_bytes, is_kept in (4, 0, True), (4, 5 << 30, False), (0, 0, False):
+        run = run_from(tmp_path / f"{rank}-{foreign_bytes}", inner__lora_rank=rank)
+        gpu.meter.foreign_bytes = foreign_bytes
+        with keeping_weights_on_gpu(), mock.patch.object(train, "prepare_run", return_value=(run[0].manifest, [], [])):
+            for matrix in base_of(run):  # as after the answers of --keep-skills
+                KEPT_WEIGHTS.upload(matrix, gpu.device)
+            train.LocalRun._prepare(mock.Mock(_peer=None), mock.Mock())
+            assert (gpu.meter.allocated_bytes > 0) == is_kept

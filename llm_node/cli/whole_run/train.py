@@ -42,8 +42,15 @@ from llm_node.results.export_check import export_and_check
 from llm_node.results.export_folder import check_room, folder_for_run
 from llm_node.results.export_options import ExportOptions
 from llm_node.results.trained_model import TrainedModel, load_trained
+from model.training.choose_precision import refuse_triton
+from model.training.early_upload import has_room_for, is_uploaded_early
 from node.computing.compute import release_freed_memory
-from node.computing.device_choice import keeping_weights_on_gpu, release_kept_weights, usable_device
+from node.computing.device_choice import (
+    gpu_for_early_upload,
+    keeping_weights_on_gpu,
+    release_kept_weights,
+    usable_device,
+)
 from node.data.disk_estimate import checkpoints_bytes
 from node.data.shard_supply import MAX_STORED_BYTES, stored_shards_bytes, take_run_files
 from node.events import NodeEvent
@@ -143,6 +150,10 @@ class LocalRun:
         device = self._peer.device if self._peer else "auto"
         manifest, report, warnings = prepare_run(request, self._home, self._on_drafts, device=device)
         self.data_lines = [*report, *warnings]
+        # `--keep-skills` has run the model, and has kept as much of it as inference has room for.
+        gpu = gpu_for_early_upload(device)
+        if gpu is None or not (is_uploaded_early(manifest) and has_room_for(0, gpu)):
+            release_kept_weights()
         return manifest
 
     def _on_drafts(self, drafts: Drafts) -> None:
@@ -302,6 +313,8 @@ def run_training(
     """Do all that `llm-node train` does. Without `output`, the model's folder is named after the run. See `publish` for
     `waiting`."""
     usable_device(peer.device)
+    if not peer.compiles:
+        refuse_triton()  # also for the answers before and after training
     requested = output or Path(f"{request.name}-model")
     folder_for_run(requested, None, may_rename=output is None)  # preparing the data can take hours
     with ending_all_children(including=waiting), keeping_weights_on_gpu():

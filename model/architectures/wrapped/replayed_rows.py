@@ -2,7 +2,8 @@
 
 Each text has a row with padding on its left, as in `WrappedModel.padded_reader`, which is the plain reference. The prompts are
 read eagerly into a `StaticCache` of `transformers`, which keeps its tensors in place and counts its tokens on the GPU.
-`RecipeTrial.check_decoding` finds the families that still wait for the GPU, or that count in Python.
+`RecipeTrial.check_decoding` finds the families that cannot be replayed: they read a value from the GPU in each step, or keep
+the length of the text in a Python number, which a graph freezes.
 """
 
 from collections.abc import Callable, Sequence
@@ -19,8 +20,8 @@ from model.architectures.wrapped.wrapped_model import WrappedModel
 from protocol.errors import DataError
 
 _MIN_ROOM = 256
-"""Attention reads the whole cache. So that has room for this many new tokens, or for as many as it began with. When it is
-full, the texts are read again into a larger one."""
+"""Attention also reads the empty part of the cache. So a cache has room for only twice the tokens of its prompts, but for at
+least this many new ones. When it is full, the texts are read again into a larger one."""
 
 
 class ReplayedRows:
@@ -42,17 +43,28 @@ class ReplayedRows:
         self._num_read = 0
 
     @torch.no_grad()
-    def read(self, texts: Sequence[Sequence[int]], draws: Sequence[int]) -> list[list[int]]:
-        """The row that `choose` gives after each text. If the longest one is a token longer than in the last call, they
-        all must be. Raises FloatingPointError if fp16 has overflowed."""
+    def read(self, texts: Sequence[Sequence[int]], draws: dict[int, int]) -> list[list[int]]:
+        """Read the next token of each text, or the whole texts unless the longest one has grown by one token.
+
+        Args:
+            draws: the numbers of the texts that get a new token, each with its random number.
+
+        Returns:
+            The row that `choose` gives for each of those texts.
+
+        Raises:
+            FloatingPointError: fp16 has overflowed.
+        """
         width = max(map(len, texts))
+        all_draws = [draws.get(text, 0) for text in range(len(texts))]
         if width == self._num_read + 1 and width <= self._is_token.shape[1]:
-            values = [[text[-1] for text in texts], [len(text) - 1 for text in texts], draws]
+            values = [[text[-1] for text in texts], [len(text) - 1 for text in texts], all_draws]
             output = self.graphs.run(self._step, torch.tensor(values), kind="decoding")
         else:
-            output = self._begin(texts, torch.tensor(draws))
+            output = self._begin(texts, torch.tensor(all_draws))
         self._num_read = width
-        return chosen_rows(output, self._dtype)
+        rows = chosen_rows(output, self._dtype)
+        return [rows[text] for text in draws]
 
     def _begin(self, texts: Sequence[Sequence[int]], draws: Tensor) -> Tensor:
         self.graphs.forget()
@@ -81,7 +93,7 @@ class ReplayedRows:
 def _static_cache(network: Any, capacity: int) -> dict[str, Any]:
     """An empty cache, as an option of `run_network`.
 
-    A layer with a sliding window would count in Python. So it keeps all keys, and its mask hides the old ones.
+    A layer with a sliding window would keep its length in a Python number. So it keeps all keys, and its mask hides the old ones.
     """
     from transformers.cache_utils import StaticCache, StaticLayer, StaticSlidingWindowLayer
 

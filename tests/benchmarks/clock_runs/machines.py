@@ -26,11 +26,11 @@ ROUND_TRIP_S = 0.04
 
 
 @dataclass(frozen=True, kw_only=True)
-class Cards:
-    """Simulated cards of this speed, which all compute on `device`.
+class PacedGpus:
+    """Simulated GPUs of this speed, which all compute on `device`.
 
     Attributes:
-        slowdown: the cards and their links are this many times slower, so that the device keeps up with all of them.
+        slowdown: the GPUs and their links are this many times slower, so that the device keeps up with all of them.
     """
 
     device: str
@@ -40,25 +40,25 @@ class Cards:
 
 @dataclass(frozen=True)
 class Job:
-    """The options of `train`, the number of peers, and the folder with the code. Without `cards`, each peer has one core."""
+    """The options of `train`, the number of peers, and the folder with the code. Without `gpus`, each peer has one core."""
 
     options: Sequence[str]
     num_peers: int = 1
     checkout: Path = ROOT
-    cards: Cards | None = None
+    gpus: PacedGpus | None = None
 
 
-def missing_for(num_peers: int, *, has_cards: bool = False) -> str | None:
+def missing_for(num_peers: int) -> str | None:
     """Why this machine cannot time a run with this many peers; None if it can."""
     if not shutil.which("taskset"):
         return "this benchmark needs Linux and its command taskset"
-    if not has_cards and num_peers > len(os.sched_getaffinity(0)):
-        return "two peers need two cores"
+    if num_peers > len(os.sched_getaffinity(0)):
+        return f"{num_peers} peers need {num_peers} cores"
     return obstacle(with_latency=True) if num_peers > 1 else None
 
 
 def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figures]]:
-    """Each job's name and figures. A pair has two cores, and lone runs go two at a time. Cards have the whole machine.
+    """Each job's name and figures. A pair has two cores, and lone runs go two at a time. Paced GPUs have the whole machine.
 
     No run is timed while the caller has a result. The logs are in `folder/NAME`, and the export in `folder/NAME/model`.
     """
@@ -71,7 +71,7 @@ def time_runs(jobs: Mapping[str, Job], folder: Path) -> Iterator[tuple[str, Figu
         return _time_run(replace(jobs[name], options=options), cores=cores, logs=folder / name)
 
     cores = sorted(os.sched_getaffinity(0))[:2]
-    lone = [name for name, job in jobs.items() if job.num_peers == 1 and not job.cards]
+    lone = [name for name, job in jobs.items() if job.num_peers == 1 and not job.gpus]
     groups = [{name: cores} for name in jobs if name not in lone]
     for first in range(0, len(lone), len(cores)):
         groups.append({name: [core] for name, core in zip(lone[first:], cores, strict=False)})
@@ -86,8 +86,8 @@ def _time_run(job: Job, *, cores: Sequence[int], logs: Path) -> Figures:
 
     The output and the events of all nodes are copied to the folder `logs`, also if the run fails.
     """
-    cards = job.cards
-    slowdown = cards.slowdown if cards else 1.0
+    gpus = job.gpus
+    slowdown = gpus.slowdown if gpus else 1.0
     with tempfile.TemporaryDirectory(prefix="clock-") as place:
         folder = Path(place)
         with contextlib.ExitStack() as stack:
@@ -98,13 +98,13 @@ def _time_run(job: Job, *, cores: Sequence[int], logs: Path) -> Figures:
                 host = network.hosts[index] if network else "127.0.0.1"
                 arguments += ["--threads=1", f"--listen=/ip4/{host}/tcp/0", "--no-port-mapping"]
                 prefix = [*(network.inside(index) if network else ()), "env", f"PYTHONPATH={job.checkout}", *variables]
-                if cards:
-                    arguments.append(f"--device={cards.device}")
-                    prefix.append(f"{paced.VARIABLE}={cards.tokens_per_s / slowdown}")
+                if gpus:
+                    arguments.append(f"--device={gpus.device}")
+                    prefix.append(f"{paced.VARIABLE}={gpus.tokens_per_s / slowdown}")
                 else:
                     prefix += "taskset", "-c", str(cores[index])
                 name = {0: "organiser", 1: "friend"}.get(index, f"friend{index}")
-                module = paced.__name__ if cards else "llm_node"
+                module = paced.__name__ if gpus else "llm_node"
                 return stack.enter_context(Command(name, arguments, folder=folder, prefix=prefix, module=module))
 
             options = [*job.options, *[f"--set=sync.uplink_mbit={RATE_BITS_PER_S / slowdown / 1e6}"] * (slowdown != 1)]
@@ -124,7 +124,7 @@ def _time_run(job: Job, *, cores: Sequence[int], logs: Path) -> Figures:
         if any(peer.events("hub_failed") for peer in peers):
             raise SystemExit(f"the friend could not use the cached base model; see {logs}")
         figures = _figures(peers, ended_s=ended_s)
-        return figures | _card_figures(peers, cards, measured_s=figures["seconds"]) if cards else figures
+        return figures | _gpu_figures(peers, gpus, measured_s=figures["seconds"]) if gpus else figures
 
 
 def _links(num_hosts: int, slowdown: float) -> Namespaces:
@@ -133,16 +133,15 @@ def _links(num_hosts: int, slowdown: float) -> Namespaces:
     return Namespaces([round(RATE_BITS_PER_S / slowdown)] * num_hosts, latency_s=latency_s)
 
 
-def _card_figures(peers: Sequence[Command], cards: Cards, *, measured_s: float) -> Figures:
+def _gpu_figures(peers: Sequence[Command], gpus: PacedGpus, *, measured_s: float) -> Figures:
     """The time without the slowdown, and whether the device has kept up."""
-    run = run_figures(peers)
     summaries = [summary for peer in peers for summary in peer.events("summary")]
-    training_s = sum(summary["time_s"]["gradients"] + summary["time_s"]["optimizer"] for summary in summaries)
-    speed = sum(summary["tokens"] for summary in summaries) / training_s
+    steps_s = [summary["time_s"]["gradients"] + summary["time_s"]["optimizer"] for summary in summaries]
+    speed = sum(summary["tokens"] for summary in summaries) / sum(steps_s)
     return {
-        "seconds": round(measured_s - run["clock_s"] * (1 - 1 / cards.slowdown), 1),
+        "seconds": round(measured_s - steps_s[0] * (1 - 1 / gpus.slowdown), 1),
         "measured_s": measured_s,
-        "of_card_speed": round(speed * cards.slowdown / cards.tokens_per_s, 2),
+        "of_gpu_speed": round(speed * gpus.slowdown / gpus.tokens_per_s, 2),
     }
 
 

@@ -1,8 +1,8 @@
-"""`llm-node` with steps that really train, and then wait until a card of a given speed would have finished.
+"""`llm-node` with steps that really train, and then wait until a GPU of a given speed would have finished.
 
     PACED_TOKENS_PER_S=750000 python -m tests.benchmarks.clock_runs.paced train ...
 
-So several peers can share one fast GPU, and each has the speed of a card of its own.
+So several peers can share one fast GPU, and each has the speed of a GPU of its own.
 """
 
 import os
@@ -35,7 +35,7 @@ def _pace_steps() -> None:
 
     def step(trainer: Any, sequences: Any, *, must_pause: Any, **options: Any) -> Generator[None, None, StepStats]:
         end_s = time.monotonic() + sequences[:, 1:].numel() / tokens_per_s
-        stats = yield from real_step(trainer, sequences, **options | {"waits": True})
+        stats: StepStats = yield from real_step(trainer, sequences, **options | {"waits": True})
         yield from wait_until(end_s, must_pause)
         return replace(stats, device_s=0.0)
 
