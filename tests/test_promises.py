@@ -15,7 +15,7 @@ from protocol.deadlines import MAX_CLOCK_DIFFERENCE_S
 from protocol.discovery import checkup
 from protocol.run.membership import MIN_AUDITED_SEQUENCES
 from tests import ROOT
-from tests.tiers import promised_tests
+from tests.tiers import STORIES, promised_tests
 
 MAP = tomllib.loads((ROOT / "tests" / "promises.toml").read_text())
 PAGE = (ROOT / "docs/reference/threat-model.md").read_text()
@@ -54,9 +54,13 @@ def test_each_promise_names_tests_that_exist() -> None:
 
 @pytest.mark.slow
 def test_each_promise_and_each_saved_story_runs_for_each_change() -> None:
-    command = sys.executable, "-m", "pytest", "--collect-only", "-m", "not (nightly or very_slow or gpu)"
+    promised = promised_tests()
+    files = [ROOT / STORIES.removesuffix("::")]  # collecting all files takes much longer
+    for path in (ROOT / "tests").rglob("test_*.py"):
+        files += [path] * (not promised.isdisjoint(re.findall(r"def (test_\w+)\(", path.read_text())))
+    command = sys.executable, "-m", "pytest", "--collect-only", "-m", "not (nightly or very_slow or gpu)", *files
     selected = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
-    assert not promised_tests() - set(re.findall(r"::(test_\w+)", selected))
+    assert not promised - set(re.findall(r"::(test_\w+)", selected))
     assert not [path for path in ROOT.glob("tests/faults/stories/found/*.json") if f"[{path.stem}]" not in selected]
 
 

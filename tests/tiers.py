@@ -21,8 +21,8 @@ import pytest
 from tests import ROOT
 
 DURATIONS = ROOT / "tests" / "durations.json"
-BUDGET_S = 4 * 10 * 60
-"""The sum of the recorded durations that CI runs for each change: 10 minutes, with four processes on two cores."""
+BUDGET_S = 4 * 12 * 60
+"""The sum of the recorded durations that CI runs for each change: 12 minutes, with four processes on two cores."""
 MAX_PROMISED_CASE_S = 60.0
 """A case of a promised test that takes longer must fit into the budget, unless it is the cheapest one."""
 MIN_RECORDED_S = 2.0

@@ -55,10 +55,11 @@ class WeightFiles:
         """Do the slow part of `load` file by file, and meanwhile upload the checked ones (early_upload.py).
         Yields the fraction that is done."""
         with EarlyUpload(upload_to) as upload:
-            for number, file in enumerate(self._files):
-                yield number / len(self._files)
+            for number, file in enumerate(self._files, start=1):
                 upload.add(self._tensors(file))
-        yield 1.0
+                if number < len(self._files):
+                    yield number / len(self._files)
+        yield 1.0  # only now has the last file arrived
 
     def load(self) -> None:
         """Give the model all its parameters but the adapters."""

@@ -106,10 +106,11 @@ class FullModelWorkload(LanguageModelWorkload):
         shapes = await session.compute.run(model_shapes, manifest, None)
         upload_to = None if recipe.optimizations.num_streamed_layers else recipe.device
         fractions = WeightFiles(shapes, manifest, session.node.store).check(upload_to=upload_to)
-        fraction = 0.0
+        doing = "Checking the weights"
+        session.events.weights_progress(doing, fraction := 0.0)
         while fraction < 1.0:
             fraction = await session.compute.run(fractions.__next__)
-            session.events.weights_progress("Checking the weights", fraction)
+            session.events.weights_progress(doing, fraction)
         if recipe.optimizations.num_streamed_layers:
             report_streaming(session.events, self._memory.estimate, recipe)
 
