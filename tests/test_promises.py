@@ -58,7 +58,15 @@ def test_each_promise_and_each_saved_story_runs_for_each_change() -> None:
     files = [ROOT / STORIES.removesuffix("::")]  # collecting all files takes much longer
     for path in (ROOT / "tests").rglob("test_*.py"):
         files += [path] * (not promised.isdisjoint(re.findall(r"def (test_\w+)\(", path.read_text())))
-    command = sys.executable, "-m", "pytest", "--collect-only", "-m", "not (nightly or very_slow or gpu)", *files
+    command = (
+        sys.executable,
+        "-m",
+        "pytest",
+        "--collect-only",
+        "-m",
+        "not (nightly or very_slow or gpu)",
+        *map(str, files),
+    )
     selected = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert not promised - set(re.findall(r"::(test_\w+)", selected))
     assert not [path for path in ROOT.glob("tests/faults/stories/found/*.json") if f"[{path.stem}]" not in selected]
